@@ -7,7 +7,6 @@ with `from hpcdist.algorithms.ring import scatter_reduce`.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -53,7 +52,6 @@ SCATTER_REDUCE: dict[str, Callable[[int], Schedule]] = {name: each.scatter_reduc
 ALL_GATHER: dict[str, Callable[[int], Schedule]] = {name: each.all_gather for name, each in _PHASES.items()}
 ALLREDUCE = _table.names(_table.Trait.GENERAL)
 MULTI_NIC = _table.names(_table.Trait.MULTI_NIC)
-REPLACEABLE = _table.names(_table.Trait.REPLACEABLE)
 MAX_PIECES = _table.MAX_PIECES
 MULTI_RING = _table.MULTI_RING
 MULTI_TREE = _table.MULTI_TREE
@@ -145,8 +143,7 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
     Every rank must register the same algorithm. Its schedules are verified before they run.
 
     Args:
-        name: A Python identifier that is not the name of a built-in algorithm. A name in `REPLACEABLE` is accepted
-            with a warning, and then means `function` in every all-reduce of this process.
+        name: A Python identifier that is not the name of a built-in algorithm.
         function: Returns a `Schedule`. It is called as `function(size)`, or as `function(size, topology)` if it has two
             parameters, where `topology` is the node of each rank.
 
@@ -154,15 +151,9 @@ def register(name: str, function: _custom.ScheduleFactory) -> None:
         ValueError: If `name` is not an identifier or is the name of a built-in algorithm.
         TypeError: If `function` is not callable.
     """
-    if name in _table.FAMILIES and name not in REPLACEABLE:
-        raise ValueError(f"{name} is a built-in algorithm; register yours under another name")
+    if name in _table.FAMILIES:
+        raise ValueError(f"{name} is a built-in algorithm; give yours another name, also in any selection table")
     _custom.add(name, function)
-    if name in REPLACEABLE:
-        warnings.warn(
-            f"your algorithm replaces the built-in all-reduce {name!r} in this process; register it under another "
-            "name to use both",
-            stacklevel=2,
-        )
 
 
 def reduce_scatter(name: str, size: int) -> Schedule:

@@ -73,7 +73,6 @@ class Trait(Flag):
     REDUNDANT = auto()  # several ranks send the same partial sums, so a codec's error feedback would count twice
     FOREIGN = auto()  # it has no schedule, because a library or explicit code sends the messages
     BASELINE = auto()  # a library's own collective; a plan gives way to a schedule where that cannot run
-    REPLACEABLE = auto()  # a release left the name free, so a program may register its own algorithm under it
     INTERNAL = auto()  # messages do not offer it
 
 
@@ -455,11 +454,11 @@ def _two_shot(algorithm: Algorithm, ranks: Ranks) -> Schedule:
 
 _PLAIN = Trait.GENERAL | Trait.FLAT | Trait.ANY_RANKS
 _SHARDING = _PLAIN | Trait.SHARDS
-_MULTIPLYING = Trait.FLAT | Trait.ANY_RANKS | Trait.REDUNDANT | Trait.REPLACEABLE
-_MULTI_NIC = Trait.MULTI_NIC | Trait.ANY_RANKS | Trait.REPLACEABLE
-_RACKS = Trait.USES_RACKS | Trait.SHARDS | Trait.ANY_RANKS | Trait.REPLACEABLE
+_MULTIPLYING = Trait.FLAT | Trait.ANY_RANKS | Trait.REDUNDANT
+_MULTI_NIC = Trait.MULTI_NIC | Trait.ANY_RANKS
+_RACKS = Trait.USES_RACKS | Trait.SHARDS | Trait.ANY_RANKS
 _ON_NODE = Trait.IN_MEMORY | Trait.ANY_RANKS | Trait.INTERNAL
-_LIBRARY = Trait.FOREIGN | Trait.BASELINE | Trait.ANY_RANKS | Trait.REPLACEABLE
+_LIBRARY = Trait.FOREIGN | Trait.BASELINE | Trait.ANY_RANKS
 
 _NEEDS_PLACES = "it depends on where the ranks are, and a group of replicas has no one place"
 _MAY_DEADLOCK = "NCCL may deadlock beside MPI's messages between the GPUs"
@@ -484,9 +483,7 @@ _TABLE = (
         exceptions={Use.REPLICATION: _NEEDS_PLACES},
     ),
     Family(SHARED, Trait.IN_MEMORY | Trait.SHARDS | Trait.ANY_RANKS, _shared, _read_shared),
-    Family(
-        REPRODUCIBLE, Trait.REPLACEABLE, _reproducible, lambda variant: Parameters(), exceptions={Use.SHARDING: None}
-    ),
+    Family(REPRODUCIBLE, Trait.NONE, _reproducible, lambda variant: Parameters(), exceptions={Use.SHARDING: None}),
     Family(RACKS, _RACKS, _racks, _read_racks),
     Family(BY_RACK, _RACKS, _by_rack, _read_by_rack),
     Family(MULTI_RING, _MULTI_NIC, _multi_ring, partial(_read_counts, MULTI_RING, 1, "8")),
@@ -494,7 +491,7 @@ _TABLE = (
     Family(PIPELINED, _MULTI_NIC, _pipelined, partial(_read_counts, PIPELINED, 1, "16")),
     Family(SPARING, Trait.NONE, _sparing, _read_slow_ranks),
     Family(SHADOWED, Trait.NONE, _shadowed, _read_shadowed),
-    Family(ONE_KERNEL, Trait.REPLACEABLE, _flat(direct), against_reduction=uses.unless_in_one_kernel),
+    Family(ONE_KERNEL, Trait.NONE, _flat(direct), against_reduction=uses.unless_in_one_kernel),
     Family(ONE_SHOT, _ON_NODE, _flat(one_shot)),
     Family(TWO_SHOT, _ON_NODE, _two_shot, _read_blocks),
     Family(

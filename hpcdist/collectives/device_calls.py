@@ -148,7 +148,7 @@ class DeviceCalls:
         except BaseException:
             self._entries.clear()  # they do not check for interrupted plans
             raise
-        if repeat and not is_large and call.dtype != np.uint16:  # in a CuPy array, uint16 may stand for bfloat16
+        if repeat and not is_large:
             has_plan = (signature, 1) in self.plans.collectives  # "one_kernel" returns before its result is complete
             self._entries.add(call, identity_of(signature), repeat, takes_tensors=has_plan)
         if call.staged:

@@ -91,10 +91,8 @@ def signature_of(call: str, buffer: Any, op: str, algorithm: str, **more: Any) -
 
     If `buffer` is not an array, the count is -1 and the dtype is the name of its type.
     """
-    if device := accelerator_of(buffer):
-        count = buffer.size
-        dtype = device.dtype_of(buffer).name
-    elif isinstance(buffer, np.ndarray):
+    device = accelerator_of(buffer)
+    if device or isinstance(buffer, np.ndarray):
         count = buffer.size
         dtype = buffer.dtype.name
     else:

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data import reading_rules
+from hpcdist.data.conventions import ENCODING_FORMAT_KEY, FORMAT, check_format
 from hpcdist.data.labels import Task
 from hpcdist.util import typed_json
 
@@ -118,11 +118,10 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         width: The number of columns of the table, including those that are left out.
         split: How the test set was drawn.
         decimal: The decimal mark, or "" if the table did not show one.
-        text_encoding: The value of `--encoding`, or "".
+        text_encoding: The value of `--encoding`, by default "utf-8"; "" if it is unknown.
         literal: Whether the labels were read exactly as they are written (`--preprocess none`).
         mean: After `--standardise`, each feature is finally replaced by `(feature - mean) * scale`.
         scale: See `mean`.
-        rules: The number of the reading rules, or 0 if the release did not record it.
     """
 
     columns: tuple[Column, ...]
@@ -134,13 +133,13 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     literal: bool = False
     mean: tuple[float, ...] = ()
     scale: tuple[float, ...] = ()
-    rules: int = 0
 
     @classmethod
     def from_json(cls, stored: Any, where: str) -> Encoding:
         """Rebuild an encoding from `to_json`. Raise `ValueError`, which names `where`, if it is invalid."""
-        if isinstance(stored, dict) and stored.get("rules"):
-            reading_rules.numbered(stored["rules"], where)
+        if isinstance(stored, dict):
+            stored = dict(stored)
+            check_format(stored.pop(ENCODING_FORMAT_KEY, FORMAT), where)
         encoding = typed_json.convert(stored, cls, where)
         columns = encoding.columns
         if (
@@ -157,7 +156,7 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     def to_json(self) -> dict[str, Any]:
         """Return the encoding as dictionaries and lists."""
-        return json.loads(msgspec.json.encode(self))
+        return json.loads(msgspec.json.encode(self)) | {ENCODING_FORMAT_KEY: FORMAT}
 
     @property
     def is_plain(self) -> bool:

@@ -10,7 +10,6 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from hpcdist.data import reading_rules
 from hpcdist.data.scaling import Scaling
 from hpcdist.errors import SettingError, StorageError
 from hpcdist.util.sizes import abridged
@@ -66,7 +65,6 @@ class SampleSource(ABC):
         file_windows: `block` and `window` for the file itself. If its decompressed samples exceed the chunk cache, a
             block is a chunk's rows, and a window fits into the cache.
         target_scaling: The scaling that is applied to real-valued targets when they are read, or None.
-        rules: The reading rules of the run: at first those of the import.
     """
 
     path: Path
@@ -83,7 +81,6 @@ class SampleSource(ABC):
     window = 1
     file_windows = (1, 1)
     target_scaling: Scaling | None = None
-    rules = reading_rules.CURRENT
     _held: Mapping[str, np.ndarray] = MappingProxyType({})  # after `hold_out`: the training samples in each split
 
     @abstractmethod

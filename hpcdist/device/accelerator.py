@@ -121,9 +121,6 @@ class Accelerator(Protocol):
         `name` is the argument name to use in the message, and `writable` is whether the buffer will be written.
         """
 
-    def dtype_of(self, array: DeviceArray) -> np.dtype:
-        """Return the dtype of the values in `array`. A backend that lacks bfloat16 may store it as uint16."""
-
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D device array that MPI and other processes can access."""
 

@@ -17,7 +17,7 @@ def on_host(array: Any) -> NDArray:
     device = accelerator_of(array)
     if device is None:
         return np.asarray(array)
-    return device.get(array).view(device.dtype_of(array))
+    return device.get(array)
 
 
 def downloader(array: Any) -> Callable[[], NDArray]:

@@ -13,7 +13,6 @@ import os
 import shutil
 import tempfile
 import time
-from contextlib import suppress
 from pathlib import Path
 
 SHM = Path("/dev/shm")
@@ -81,10 +80,8 @@ def _old(path: Path) -> bool:
 
 
 def _mapped() -> set[str]:
-    """Return the paths of all Open MPI shared-memory files mapped by processes that this user can inspect."""
-    mapped = set()
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # the process has exited or belongs to another user
-            lines = (process / "maps").read_text().splitlines()
-            mapped |= {line.split(maxsplit=5)[5] for line in lines if "sm_segment" in line}
-    return mapped
+    """Return the paths of all files mapped by processes that this user can inspect."""
+    import psutil  # most launches find no segments, and start faster without it
+
+    processes = psutil.process_iter(["memory_maps"], ad_value=())
+    return {mapping.path for process in processes for mapping in process.info["memory_maps"]}

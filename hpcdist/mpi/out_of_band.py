@@ -54,7 +54,6 @@ LIBRARY_PATHS = (PACKAGE, *map(sysconfig.get_path, ("stdlib", "purelib", "platli
 
 WAITS, BUSY, STOPPED, DEAD, MUTE, CUT = "waits", "busy", "stopped", "dead", "mute", "cut"
 FINISHED, UNKNOWN = "finished", "unknown"
-PROCESS_STATES = {b"T": STOPPED, b"t": STOPPED, b"Z": DEAD}  # in /proc: stopped, stopped by a debugger, zombie
 MAX_NAMED = 8  # ranks or hosts that a diagnosis names for each kind of fault
 DESCRIPTIONS = {
     DEAD: "is gone: it was killed, or has ended",
@@ -460,12 +459,15 @@ def own_state() -> State:
 
 def _process(number: int) -> str | None:
     """Return STOPPED or DEAD if the local process with PID `number` is in that state, otherwise None."""
+    import psutil  # a healthy job does not get here
+
     try:
-        with open(f"/proc/{number:d}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()  # the state follows the name, which may contain anything
-    except (FileNotFoundError, ProcessLookupError):
+        status = psutil.Process(number).status()
+    except psutil.NoSuchProcess:
         return DEAD
-    return PROCESS_STATES.get(fields[0]) if fields else DEAD
+    if status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
+        return STOPPED
+    return DEAD if status == psutil.STATUS_ZOMBIE else None
 
 
 def verdict(states: Mapping[Peer, State], reached: Mapping[Peer, str]) -> str:

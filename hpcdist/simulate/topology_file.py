@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter
 from math import inf
@@ -11,6 +10,7 @@ from reprlib import repr as shortened
 from typing import Annotated, Any, Literal
 
 import msgspec
+import tomli_w
 from msgspec import Meta
 
 from hpcdist.simulate import slurm_topology
@@ -104,9 +104,7 @@ def read(text: str, where: str = "topology") -> Topology:
     file = convert(table, _File, where)
     if file.gpu:
         file = convert(gpu_defaults(file.gpu) | table, _File, where)
-    if file.format == 1 and text.startswith(_FITTED):
-        # The NIC's rate was fitted to a model with at most one NIC per GPU, and all shared NICs behind the CPU.
-        file.through_cpu, file.nics = file.nics < file.ranks, min(file.nics, file.ranks)
+    _migrate(file, text)
     tiers = [
         convert(entry, Switches, f"{where}, [[switches]] {number}") for number, entry in enumerate(file.switches, 1)
     ]
@@ -124,22 +122,31 @@ def to_toml(topology: Topology) -> str:
     """Return the text of a topology file for `topology`. Host names are lost, and racks become equal in size."""
     defaults = msgspec.structs.asdict(_File()) | (gpu_defaults(topology.gpu) | {"gpu": ""} if topology.gpu else {})
     values = {key: getattr(topology, key) for key in defaults if key != "hosts" and hasattr(topology, key)}
-    lines = [f"format = {FORMAT}", f"hosts = {len(topology.hosts)}"]
-    lines += [
-        f"{key} = {_toml(int(value) if key == 'burst' else value)}"
-        for key, value in values.items()
-        if value != defaults[key]
-    ]
+    document: dict[str, Any] = {"format": FORMAT, "hosts": len(topology.hosts)}
+    for key, value in values.items():
+        if value != defaults[key]:
+            document[key] = int(value) if key == "burst" else _rounded(value)
     below = 1
     for tier in topology.tiers:
         below *= -(-int(max(Counter(tier.groups).values())) // below)
         ratio = below * topology.nics * topology.nic / tier.rate
-        lines += ["", "[[switches]]", f"hosts = {below}", f"oversubscription = {_toml(ratio)}", f"links = {tier.links}"]
-    return "\n".join(lines) + "\n"
+        switches = {"hosts": below, "oversubscription": _rounded(ratio), "links": tier.links}
+        document.setdefault("switches", []).append(switches)
+    return tomli_w.dumps(document)
 
 
-def _toml(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else json.dumps(value)
+def _rounded(value: object) -> object:
+    return float(f"{value:.4g}") if isinstance(value, float) else value
+
+
+def _migrate(file: _File, text: str) -> None:
+    """Convert a file of format 1 that `hpcdist analyze` has fitted.
+
+    Its NIC's rate belongs to a model with at most one NIC per GPU, and all shared NICs behind the CPU.
+    """
+    if file.format == 1 and text.startswith(_FITTED):
+        file.through_cpu = file.nics < file.ranks
+        file.nics = min(file.nics, file.ranks)
 
 
 def _build(file: _File, tiers: list[Switches]) -> Topology:

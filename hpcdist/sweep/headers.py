@@ -48,7 +48,7 @@ class _Sweep(msgspec.Struct):
 class _Merged(msgspec.Struct):
     """Schema of the header of a JSON file written by `hpcdist merge`.
 
-    `owners` holds, for each result, the index of the sweep that measured it. Release ccea8a9 did not write this key.
+    `owners` holds, for each result, the index of the sweep that measured it.
     """
 
     version: int

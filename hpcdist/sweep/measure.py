@@ -148,7 +148,6 @@ class Bench:
         library: Forces the MPI library's individual algorithms, or None if they are not measured.
         accelerator: Device that holds the buffers, or None for host memory.
         paths: Available data paths. Each path that a plan actually uses gets its own case.
-        topology: Node number of each rank, as passed to the algorithms. Default: the real topology.
         most_open: The number of cases that may be open at once. If there are more, only `batches` opens them.
         poll: Called by all ranks before each sample and check. It may raise on all ranks, to stop the measurement.
 
@@ -167,7 +166,6 @@ class Bench:
         library: Library | None = None,
         accelerator: Accelerator | None = None,
         paths: Paths = ON_HOST,
-        topology: Sequence[int] | None = None,
         most_open: int = sys.maxsize,
         poll: Callable[[], object] = lambda: None,
     ):
@@ -176,7 +174,7 @@ class Bench:
         self.source, self.target = on_all(
             comm, lambda: [self.buffers.empty(point.count, point.dtype) for _ in range(2)]
         )
-        self.library, self.topology = library, topology
+        self.library = library
         self.cases: list[Case] = []
         self._paths = paths
         self._lacks_plans = bool(accelerator) and point.collective in ONLY_BLOCKING_ON_GPUS
@@ -281,7 +279,6 @@ class Bench:
             algorithm=algorithm,
             op=given.op,
             segment_nbytes=segment_nbytes,
-            topology=self.topology,
             path=path,
             collective=self.point.collective,
         )

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from datetime import datetime
 from operator import itemgetter
 from pathlib import Path
@@ -23,7 +22,6 @@ from hpcdist.sweep.record import (
     Record,
     gpus_of,
     grouped,
-    is_schedule,
     on_default_route,
     point,
     point_as_run,
@@ -151,7 +149,7 @@ def collect(
         OSError: If a file cannot be read.
         ValueError: If a file is not a sweep result.
     """
-    reports = [(head, _with_defaults_marked(head, own)) for path in paths for head, own in _reports(path)]
+    reports = [sweep for path in paths for sweep in _reports(path)]
     reports.sort(key=lambda report: _merge_order(report[0]))
     latest = {point(record): (record, number) for number, (_, records) in enumerate(reports) for record in records}
     newest = {point_as_run(record): number for record, number in sorted(latest.values(), key=itemgetter(1))}
@@ -172,13 +170,6 @@ def collect(
     return [head for head, _ in reports], records, [owner for _, owner in latest.values()]
 
 
-def _with_defaults_marked(head: dict[str, Any], records: list[Record]) -> list[Record]:
-    """Set `is_default_segment` from a sweep's options, because files up to 0.9.0 lack that field."""
-    if head.get("config", {}).get("segment_bytes") != []:
-        return records
-    return [replace(row, is_default_segment=bool(row.segment_nbytes) and is_schedule(row.algorithm)) for row in records]
-
-
 def _comparison(record: Record) -> tuple:
     return record.collective, record.ranks, record.nodes, record.memory, record.dtype, record.op, record.nbytes
 
@@ -197,7 +188,7 @@ def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
     check_header(head, len(records), f"{path}: {INVALID_FILE}")
     if "sweeps" not in head:
         return [({"file": str(path), **head}, records)]
-    owners = head.get("owners") or _guess_owners(head["sweeps"], records)
+    owners = head["owners"]
     return [
         (
             {"file": str(path), **each},
@@ -205,23 +196,6 @@ def _reports(path: Path) -> list[tuple[dict[str, Any], list[Record]]]:
         )
         for number, each in enumerate(head["sweeps"])
     ]
-
-
-def _guess_owners(heads: list[dict[str, Any]], records: list[Record]) -> list[int]:
-    """Guess which sweep measured each record, for merged files of release ccea8a9, which do not store this.
-
-    Returns an index into the sweep headers `heads` for each record. The guess is the latest sweep with the record's
-    number of ranks, preferably one with the record's command line.
-    """
-
-    def owner(record: Record) -> int:
-        fits = [
-            (head["machine"]["ranks"] == record.ranks, shlex.join(head["command"]) == record.command, number)
-            for number, head in enumerate(heads)
-        ]
-        return max(fits)[-1]
-
-    return [owner(record) for record in records]
 
 
 def _write_json(path: Path, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> None:

@@ -24,7 +24,7 @@ class RankFile(NamedTuple):
 
     Attributes:
         record: Its header, without the events.
-        process: The marker that its process has or had. In a file of 0.9.0, `began` is 0 and `launch` is -1.
+        process: The marker that its process has or had.
     """
 
     path: Path
@@ -141,7 +141,14 @@ def _header(arrays: Any) -> RankRecord:
 
 def _rank_file(path: Path) -> RankFile:
     with _opened(path) as arrays:
-        launch = json.loads(str(arrays.get("launch", "{}")))
         record = _header(arrays)
-        digest = launch_digest(launch["id"]) if "id" in launch else -1
-        return RankFile(path, record, Marker(record.rank, record.size, launch.get("began", 0), digest, record.host))
+        began, digest = _launch_of(arrays)
+        return RankFile(path, record, Marker(record.rank, record.size, began, digest, record.host))
+
+
+def _launch_of(arrays: Any) -> tuple[int, int]:
+    """Return when a file's process began, and the digest of its launch. Migrates a file of 0.9.0, which has neither."""
+    if "launch" not in arrays:
+        return 0, -1
+    launch = json.loads(str(arrays["launch"]))
+    return launch["began"], launch_digest(launch["id"])

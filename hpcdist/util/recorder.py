@@ -457,7 +457,7 @@ class Recorder:
 
         header = {"version": FORMAT_VERSION, **self.record()._asdict()}
         events = header.pop("events")
-        launch = {"id": self._launch, "began": self._began}  # not in the header, where 0.9.0 would call it damage
+        launch = {"id": self._launch, "began": self._began}
         with self._warning_once():
             with replacing(self._own_path(self.folder)) as draft, draft.open("wb") as file:
                 np.savez(file, header=json.dumps(header), launch=json.dumps(launch), events=events)

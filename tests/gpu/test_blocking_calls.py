@@ -5,7 +5,6 @@ import random
 
 import cuda_emulation
 import gpus
-import ml_dtypes
 import numpy as np
 import pytest
 from gpus import cupy
@@ -72,7 +71,7 @@ def test_allreduce_matches_the_host_bitwise_for_every_operator(comm, memory, dty
             for count in (0, 1, 301):
                 values = numbers(count, dtype)
                 there = gpus.put(values)
-                hpcdist.allreduce(comm, Capsule(there) if dtype == "uint16" else there, op, algorithm)
+                hpcdist.allreduce(comm, there, op, algorithm)
                 assert_same(there, hpcdist.allreduce(comm, values, op, algorithm))
 
 
@@ -131,16 +130,20 @@ def test_strided_arrays_and_unshareable_memory_take_the_requested_path(comm, mem
 
 
 @sample
-def test_uint16_is_bfloat16_only_in_cupy_arrays_and_with_a_warning(comm, memory):
-    halves = gpus.put(np.array([1, 2], ml_dtypes.bfloat16))
-    with pytest.warns(DeprecationWarning, match="uint16 as bfloat16") as warned:
-        hpcdist.allreduce(comm, halves.view(np.uint16))
-    assert warned[0].filename == __file__
-    assert halves.get().tolist() == [SIZE, 2 * SIZE]
-    integers = gpus.put(np.array([1000, 9000], np.uint16))
-    hpcdist.bcast(comm, integers)
-    hpcdist.allreduce(comm, Interface(integers))
-    assert integers.tolist() == [1000 * SIZE, 9000 * SIZE]
+def test_uint16_is_an_integer_in_every_reducing_call(comm, memory):
+    values = np.tile(np.array([5, 1000, 7000], np.uint16), SIZE)
+    sums = (values * SIZE).tolist()
+    for given in (lambda x: x, lambda x: x, Interface, Capsule, lambda x: [x], lambda x: {"counts": x}):
+        there = gpus.put(values)
+        hpcdist.allreduce(comm, given(there))  # the second call repeats the first
+        assert there.tolist() == sums
+    there = gpus.put(values)
+    with hpcdist.plan(comm, there) as plan:
+        plan()
+    assert there.tolist() == sums
+    assert hpcdist.reduce_scatter(comm, gpus.put(values)).tolist() == sums[:3]
+    reduced = hpcdist.reduce(comm, gpus.put(values), root=0)
+    assert RANK != 0 or reduced.tolist() == sums
 
 
 def test_drop_in_sums_uint16_as_integers(comm):

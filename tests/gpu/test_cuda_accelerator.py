@@ -36,7 +36,7 @@ def test_put_and_get_round_trip(gpu, dtype):
     values = numbers(dtype).reshape(20, 50)
     there = gpu.put(values)
     assert there.shape == (20, 50)
-    assert gpu.dtype_of(there) == DTYPES[dtype]
+    assert there.dtype == DTYPES[dtype]
     assert accelerator_of(there) is gpu
     assert problem_with("x", there, True) is None
     np.testing.assert_array_equal(bits(gpu.get(there)), bits(values))

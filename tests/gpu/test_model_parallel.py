@@ -2,6 +2,7 @@
 
 import cuda_emulation
 import gpus
+import ml_dtypes
 import numpy as np
 import pytest
 from cuda_emulation import counting
@@ -9,6 +10,7 @@ from mpi4py import MPI
 
 from hpcdist.collectives.call_info import gpu_for_messages
 from hpcdist.device.paths import AWARE
+from hpcdist.errors import ArgumentError
 from hpcdist.parallel.experts import Dispatcher
 from hpcdist.transport.mailbox import Mailbox
 from hpcdist.util.backoff import wait_until
@@ -31,6 +33,14 @@ def test_activations_cross_to_the_host_unless_mpi_is_aware(comm, memory):
         mailbox.settle()
     assert bool(counted["bytes_to_host"]) == (memory.path != AWARE and SIZE > 1)
     assert [each.tolist() for each in taken] == [*(each.T.tolist() for each in values), values[2].tolist()]
+
+
+def test_uint16_tokens_are_not_taken_for_bfloat16(comm, memory):
+    dispatcher = Dispatcher(comm, SIZE, 2, dtype=ml_dtypes.bfloat16)
+    batch = dispatcher.route(np.zeros((3, 1), int), np.ones((3, 1)))
+    with pytest.raises(ArgumentError, match=r"must be bfloat16.* got uint16"):
+        batch.dispatch(gpus.put(np.ones((3, 2), np.uint16)))
+    dispatcher.close()
 
 
 @pytest.mark.parametrize("topology", [None, [rank % 2 for rank in range(SIZE)]])

@@ -74,10 +74,10 @@ def test_the_results_are_wrong_without_the_barrier(comm, monkeypatch, tmp_path):
     assert comm.allreduce(wrong_results(comm, [1000, 2000, 3000, 4000])) > 0
 
 
-@pytest.mark.parametrize("dtype", [pytest.param(name, marks=[sample] * (name == "bfloat16")) for name in HOST_DTYPES])
+@pytest.mark.parametrize(
+    "dtype", [pytest.param(name, marks=[sample] * (name in ("bfloat16", "uint16"))) for name in HOST_DTYPES]
+)
 def test_every_operator_gives_the_bits_of_shared(comm, dtype):
-    if dtype == "uint16":
-        pytest.skip("a deprecated alias")
     for op in ops_for(HOST_DTYPES[dtype])[: 2 if dtype == "bfloat16" else None]:
         x = gpus.put(numbers(1001, dtype))
         if allreduce.why_unsupported(op, dtype, SIZE):

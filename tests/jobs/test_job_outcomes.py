@@ -106,8 +106,8 @@ def test_requeues_without_progress_are_limited(site):
 @pytest.mark.parametrize(("doctor", "seconds", "code"), [("exec sleep 200", "1", 0), ("exit 4", "100", 4)])
 def test_only_a_failed_check_fails_the_job_and_not_a_slow_one(site, doctor, seconds, code):
     site.tool("checked", f'[[ $* != *"hpcdist doctor"* ]] || {doctor}; exec enter "$@"')
-    variables = {"LAUNCH": "checked", "PROGRAM": "touch ran", "CUDA_VISIBLE_DEVICES": "0"}
-    assert site.run(script="train-gpu.sbatch", HPCDIST_CHECK_TIMEOUT=seconds, **variables) == code, site.log
+    variables = {"LAUNCH": "checked", "CUDA_VISIBLE_DEVICES": "0"}
+    assert site.run("--doctor", "touch", "ran", HPCDIST_CHECK_TIMEOUT=seconds, **variables) == code, site.log
     assert (site.folder / "ran").exists() == (code == 0)
 
 

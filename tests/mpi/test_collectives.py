@@ -285,7 +285,9 @@ def test_fast_path_is_skipped_when_ranks_mix_shared_and_ordinary_arrays(comm):
             assert (buffer == SIZE * (SIZE + 1) // 2).all()
 
 
-def test_plan_warns_that_it_replaces_an_unknown_algorithm(comm):
-    with pytest.warns(UserWarning, match="bcast has no algorithm 'nonsense', so '.*' is used") as caught:
-        hpcdist.plan(comm, np.ones(8), collective="bcast", algorithm="nonsense").close()
-    assert caught[0].filename == __file__
+@pytest.mark.parametrize("collective", ["bcast", "reduce", "alltoall"])
+def test_an_unknown_algorithm_is_refused_by_plans_and_calls(comm, collective):
+    call = getattr(hpcdist, collective)
+    arrays = [np.ones(SIZE) for _ in range(2 if collective == "alltoall" else 1)]
+    assert_same_error(lambda: hpcdist.plan(comm, *arrays, collective=collective, algorithm="nonsense"), "nonsense")
+    assert_same_error(lambda: call(comm, *arrays, algorithm="nonsense"), "nonsense", "choose from")

@@ -1,6 +1,5 @@
 """User-defined schedules under MPI: correct ones run; all ranks reject incorrect or mismatched ones."""
 
-import json
 from pathlib import Path
 
 import numpy as np
@@ -51,23 +50,6 @@ def test_registered_algorithm_runs_by_name():
     x = np.full(10, COMM.rank, np.int64)
     hpcdist.allreduce(COMM, x, "max", "backwards")
     assert (x == COMM.size - 1).all()
-
-
-@pytest.mark.parametrize("name", algorithms.REPLACEABLE)
-def test_name_that_a_release_left_free_warns_and_runs_the_registered_schedule(name, monkeypatch, tmp_path):
-    monkeypatch.setattr(algorithms.custom, "_registered", {})
-    with pytest.warns(UserWarning, match=f"replaces the built-in all-reduce '{name}'"):
-        hpcdist.register(name, lambda size: algorithms.tree(size))
-    rule = {"size": COMM.size, "nodes": 1, "dtype": "float32", "choose": [{"max_bytes": None, "algorithm": name}]}
-    table = tmp_path / "table.json"
-    table.write_text(json.dumps({"hpcdist_selection": 1, "rules": [rule]}))
-    for options in ({"algorithm": name}, {"selection": str(table)}):
-        x = np.ones(10, np.float32)
-        plan = hpcdist.plan(COMM, x, **options)
-        plan()
-        plan.close()
-        assert (x == COMM.size).all()
-        assert algorithms.custom.digest_of(plan.schedule) == algorithms.custom.digest_of(algorithms.tree(COMM.size))
 
 
 @pytest.mark.parametrize("given", [None, [*range(COMM.size)]])

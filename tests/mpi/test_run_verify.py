@@ -162,8 +162,11 @@ def test_digests_of_format_1_are_compared_after_one_step(shared, caplog, monkeyp
     with monkeypatch.context() as released:
         released.setattr(Verification, "_must_wait", lambda *_: False)
         stopped(accumulating, shared, 3, COMM)
+    if COMM.rank == 0:
+        stored = json.loads((shared / "verify.json").read_text())
+        assert (stored["format"], stored["delays"]) == (2, {})
+        (shared / "verify.json").write_text(json.dumps({"format": 1, "digests": stored["digests"]}))
     COMM.Barrier()
-    assert json.loads((shared / "verify.json").read_text())["format"] == 1
     finished(accumulating, shared)
     assert "verified the resume: after step 4," in COMM.bcast(caplog.text)
 

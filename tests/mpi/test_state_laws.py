@@ -1,7 +1,5 @@
 """What a save accepts, a restore returns: generated cases, and the rules of masked arrays that they do not reach."""
 
-import json
-
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -76,7 +74,6 @@ def test_a_conversion_and_an_export_keep_the_mask(shared, tmp_path):
     with Store(COMM, shared) as store:
         store.save(1, {"field": np.ma.masked_values([1.0, -9.0], -9.0), "other": np.ones(2)})
     copy = convert.convert(inspect(committed(shared)[0]), tmp_path / "copy", 2, "gzip", False, lambda nbytes: None)
-    assert json.loads((copy / "manifest.json").read_text())["format"] == 7
     export.export(inspect(copy), export.matching(inspect(copy), "field"), tmp_path / "field.npz", lambda nbytes: None)
     with np.load(tmp_path / "field.npz") as file:
         arrays = {name: values.tolist() for name, values in file.items()}

@@ -93,6 +93,7 @@ def spreadsheet_cell(value, column, locale, missing):
 
 
 def write_spreadsheet(path, columns, locale, luck):
+    """Write as a spreadsheet does, and return the text encoding."""
     encoding = luck.choice(["utf-8", "utf-8-sig", "cp1252", "utf-16"])
     missing = luck.choice(["", locale.error])
     rows = [*zip(*([spreadsheet_cell(v, each, locale, missing) for v in each.values] for each in columns), strict=True)]
@@ -107,6 +108,7 @@ def write_spreadsheet(path, columns, locale, luck):
     with open(path, "w", newline="", encoding=encoding) as file:
         writer = csv.writer(file, delimiter="\t" if encoding == "utf-16" else locale.separator)
         writer.writerows([[each.name for each in columns], *rows])
+    return encoding
 
 
 def write_r(path, columns, locale, luck):
@@ -200,10 +202,10 @@ def check(seed, folder):
     written = [*columns]
     written.insert(luck.choice([0, len(columns), len(columns)]), label)
     locale, write = LOCALES[luck.choice([*LOCALES])], luck.choice(WRITERS)
-    write(path := folder / f"table-{seed}", written, locale, luck)
+    encoding = write(path := folder / f"table-{seed}", written, locale, luck)
 
     try:
-        source = importing.read(path, options=TableOptions(label=label.name))
+        source = importing.read(path, options=TableOptions(label=label.name, encoding=encoding))
     except DataError as error:
         outcome, wrong, messages = "refused", str(error), str(error)
     else:

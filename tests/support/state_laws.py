@@ -302,17 +302,10 @@ def assert_same(restored, saved, path=""):
         assert repr(restored) == repr(saved), f"{path}: {restored!r} for {saved!r}"
 
 
-def arrays_in(value):
-    if isinstance(value, dict | list | tuple | deque):
-        return [array for item in (value.values() if isinstance(value, dict) else value) for array in arrays_in(item)]
-    return [value.values] if isinstance(value, PerRank | Shard) else [value]
-
-
-def assert_format(folder, saved):
-    has_mask = any(COMM.allgather(any(map(np.ma.isMA, arrays_in(saved)))))
+def assert_format(folder):
     path = committed(folder)[-1]
     check(inspect(path))
-    assert (json.loads((path / "manifest.json").read_text())["format"] == 7) == has_mask, "format"
+    assert json.loads((path / "manifest.json").read_text())["format"] == 8
 
 
 def reversed_on_last_rank(state, is_reversed):
@@ -360,7 +353,7 @@ def store_law(case, folder):
             restored = contiguous_on_gpu(restored)
         store.restore_newest(restored)
     saved.pop("constant", None)
-    assert_format(folder, saved)
+    assert_format(folder)
     assert_same(restored, saved)
 
 
@@ -415,7 +408,7 @@ def run_law(case, folder):
     views = {key: dict(initial[key]) for key, item in state.items if isinstance(item, Views) and exists_at_first}
     run = hpcdist.Run(folder, values=initial)
     run.finish()
-    assert_format(folder, saved)
+    assert_format(folder)
     assert_same(dict(run.values), state.build(SAVED))
     for key, arrays in views.items():
         assert all(run.values[key][name] is array for name, array in arrays.items()), "a view has been replaced"

@@ -130,7 +130,7 @@ def _device_conversions(accelerator: Accelerator, accumulator: Any, buffer: Any,
     """
     from hpcdist.device.shared_streams import shared_streams
 
-    has_kernels = accelerator.dtype_of(buffer).name in WIDENED_DTYPES and accumulator.dtype != bool
+    has_kernels = buffer.dtype.name in WIDENED_DTYPES and accumulator.dtype != bool
     is_integer = buffer.dtype.kind == "i"
     widen_without_kernel, narrow_without_kernel = _numpy_conversions(accumulator, buffer, out, size)
 

@@ -86,7 +86,7 @@ class BoundProgram(BoundCalls):
         self.program = program
         self.op = op
         self.tag = tag
-        self.dtype = buffer.dtype if accelerator is None else accelerator.dtype_of(buffer)
+        self.dtype = buffer.dtype
         self.transport = transport
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
         self._memory = Memory(buffer, source, self.inbox)

@@ -17,7 +17,7 @@ from hpcdist.launch import slurm
 from hpcdist.launch.job import devices, rank
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.state import State
-from hpcdist.launch.job.steps import OWN_VARIABLES, log
+from hpcdist.launch.job.steps import OWN_VARIABLES
 from hpcdist.launch.launcher import with_interpreter
 from hpcdist.launch.restarts.reports import ATTEMPT
 from hpcdist.util.job_record import own_job
@@ -37,15 +37,12 @@ SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
     type=click.Choice(devices.MAPPINGS),
     default=devices.NEAREST,
     show_default=True,
-    help="Each rank's GPU and NIC: the nearest to its cores; by its local rank; the same, with that GPU first in "
-    "CUDA_VISIBLE_DEVICES; or left to the program.",
+    help="Each rank's GPU and NIC: the nearest to its cores; by its local rank; or left to the program.",
 )
 @click.option("--nodes", type=click.IntRange(min=1), help="Use only this many of the job's nodes.")
 @click.option("--bind-cores", is_flag=True, help="Let srun bind the ranks to cores. Default: for the nearest GPUs.")
 @click.option("--doctor", is_flag=True, help="Run hpcdist doctor first, and fail on a problem. Not with --restarts.")
 @click.option("--restarts", is_flag=True, help="After a failure, start COMMAND again in this job, on a spare host.")
-@click.option("--as-given", is_flag=True, help="Add no options, even if COMMAND is hpcdist train.")
-@click.option("--only-launch", is_flag=True, help="Become the launcher: assign no devices, and judge nothing.")
 @click.option("--once", is_flag=True, help="Run COMMAND in one process, with the variables that its own steps need.")
 @click.option("--print-launcher", is_flag=True, help="Print the launcher that works here, for a script of your own.")
 @click.option("--dry-run", is_flag=True, help="Print the decisions and the commands without running anything.")
@@ -71,7 +68,7 @@ def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **opt
         sys.exit(_run_rank(role, command, options["devices"], **of_rank))
     program = command[0] if command else ""
     needs_program = once or not print_launcher
-    if (needs_program and not program) or (program.startswith("-") and not options["only_launch"]):
+    if (needs_program and not program) or program.startswith("-"):
         raise click.UsageError("no program given; name one, as in `hpcdist train --data mine.h5` or `python mine.py`")
     try:
         if role:
@@ -127,18 +124,15 @@ def _run(request: Request, once: bool, print_launcher: bool, dry_run: bool) -> N
         if not request.job.cpus_per_gpu:  # srun refuses to get both, and until 23.02 inherits no --cpus-per-task
             os.environ["SRUN_CPUS_PER_TASK"] = str(request.job.cpus_per_task or 1)
         _become(request.command)
-    if not (print_launcher or dry_run) and (request.restarts or not request.only_launch):
+    if not (print_launcher or dry_run):
         sys.exit(supervise(request))
     plan = make_plan(request, tries_launchers=not dry_run)
     if print_launcher:
         click.echo(" ".join(plan.launch.launcher))
-    elif dry_run:
+    else:
         click.echo(shlex.join(["export", *(f"{name}={value}" for name, value in plan.variables.items())]))
         for argv in (*(check.argv for check in plan.checks), plan.argv):
             click.echo(shlex.join(argv))
-    else:
-        log(f"running: {shlex.join(request.command)}")
-        _become(plan.argv)
 
 
 def _become(argv: Sequence[str]) -> NoReturn:

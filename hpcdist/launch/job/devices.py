@@ -20,9 +20,8 @@ from hpcdist.util.launcher_variables import from_launcher, local_rank, local_siz
 
 NEAREST = "nearest"  # the GPU and the NICs next to the rank's cores
 BY_RANK = "by-rank"  # the GPU, and the entry of NICS, with the rank's local number
-FIRST = "first"  # as BY_RANK, and that GPU is moved to the front of CUDA_VISIBLE_DEVICES
 UNCHANGED = "unchanged"
-MAPPINGS = (NEAREST, BY_RANK, FIRST, UNCHANGED)
+MAPPINGS = (NEAREST, BY_RANK, UNCHANGED)
 LOGGED_RANKS = 32
 CLOSED = "closed"
 
@@ -38,7 +37,7 @@ def probe_cuda_aware(state: State) -> None:
 
 
 def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_cores: int) -> dict[str, str]:
-    """Return the variables that select this rank's devices. Raise RuntimeError if it must have a GPU and has none.
+    """Return the variables that select this rank's devices.
 
     `gpu_notes` are the job's notes if it has GPUs, in which `step` names this step. 0 `planned_cores` logs nothing.
     """
@@ -64,8 +63,6 @@ def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_core
         variables |= _nearest_nics(cores, usable_gpus)
     if mapping != UNCHANGED:
         variables |= _listed_nics(nic_numbers)
-    if mapping == FIRST:
-        variables |= {"CUDA_VISIBLE_DEVICES": ",".join(_rotated_gpus(rank)), "HPCDIST_GPU": "0"}
     if planned_cores:
         _log_devices(os.environ | variables, cores, gpu, planned_cores)
     return variables
@@ -112,16 +109,6 @@ def _visible_gpus() -> list[PciDevice]:
     from hpcdist.device import driver  # loads NumPy, which the parent of a rank on CPUs does not need
 
     return [locality.gpu_at(bus_id) for bus_id in driver.devices().bus_ids] if driver.gpus_present() else []
-
-
-def _rotated_gpus(rank: int) -> list[str]:
-    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
-    gpus = listed.split(",") if listed else [str(number) for number in range(len(_visible_gpus()))]
-    if not gpus:
-        raise RuntimeError("no GPU is visible")
-    if 1 < len(gpus) <= rank:  # with one visible GPU, the launcher has assigned it
-        raise RuntimeError(f"no GPU for local rank {rank}: only {len(gpus)} are visible; lower --ntasks-per-node")
-    return gpus[rank:] + gpus[:rank]
 
 
 def _nearest_nics(cores: set[int], gpus: list[PciDevice]) -> dict[str, str]:

@@ -61,9 +61,6 @@ def launch_lines(request: Request, arguments: Sequence[str]) -> Iterator[str]:
     for name, value in plan.variables.items():
         yield f"export {name}={shlex.quote(value)}"
     log(f"running: {shlex.join(request.program)}")
-    if request.only_launch:
-        yield f"exec {shlex.join(plan.argv)}"
-        return
     outcome.begin(request)
     for check in plan.checks:
         yield f"code=0; timeout -k {GRACE} {check_timeout()} {shlex.join(check.argv)} </dev/null || code=$?"

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from hpcdist.launch.job.devices import FIRST, NEAREST
+from hpcdist.launch.job.devices import NEAREST
 from hpcdist.launch.job.state import State
 from hpcdist.util.launcher_variables import BatchJob
 
@@ -30,8 +30,6 @@ class Request:
     doctor: bool = False
     requeue: bool = False
     restarts: bool = False
-    as_given: bool = False
-    only_launch: bool = False
 
     @property
     def _bare_command(self) -> str:
@@ -45,8 +43,6 @@ class Request:
     @property
     def _options_begin(self) -> int:
         """The index of the first option of `hpcdist train` in the command, or 0 for another program."""
-        if self.as_given or self.only_launch:
-            return 0
         match = TRAINER.match(self._bare_command)
         return len(match[0].split()) if match else 0
 
@@ -86,7 +82,7 @@ class Request:
         defaults = ["--out", str(self.out), "--resume", "auto", "--fallback", "checkpoint-every=500"]
         if self.restarts:
             defaults += ["--fallback", "partner-every=10"]
-        if self.devices == FIRST or (self.devices == NEAREST and self.job.has_gpus):
+        if self.devices == NEAREST and self.job.has_gpus:
             defaults += ["--device", "cuda"]
         return [*self.command[: self._options_begin], *defaults, *self.command[self._options_begin :]]
 

@@ -62,7 +62,7 @@ def compare(before: Path, after: Path) -> None:
 def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = False) -> list[tuple[Record, Record]]:
     """Match the same measurements, also if a default has changed between the sweeps.
 
-    Up to release b3a75ae, a sweep had no `node_path`, and gave NCCL hpcdist's paths.
+    The last resort ignores the data paths that the user has not chosen: those within a node, and NCCL's.
     """
 
     def loosely(record: Record) -> tuple:

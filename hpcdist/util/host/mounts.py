@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 from hpcdist.util.host.interfaces import server_of
 
@@ -32,23 +33,14 @@ class Mount:
         return " ".join([f"{self.kind} at {self.point}", *(f"({option})" for option in self.options)])
 
 
-def mount_of(path: Path, table: str | None = None) -> Mount:
-    """Return the mount that contains `path`.
-
-    Args:
-        path: Path to look up. It does not have to exist.
-        table: Contents of /proc/self/mountinfo. By default, the file is read.
-    """
-    text = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()) if table is None else table
-    real = os.path.realpath(path)
+def mount_of(path: Path) -> Mount:
+    """Return the mount that contains `path`, which does not have to exist."""
+    real = Path(os.path.realpath(path))
     found = Mount("unknown", "/")
-    for line in text.splitlines():
-        before, _, after = line.partition(" - ")
-        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])  # a space is \040
-        holds = point == "/" or real == point or real.startswith(f"{point}/")
-        if holds and len(point) >= len(found.point):  # a later mount on the same point hides earlier ones
-            kind, source, options = after.split()[:3]
-            found = Mount(kind, point, _lock_options(options), server_of(source))
+    for mount in psutil.disk_partitions(all=True):
+        point = mount.mountpoint
+        if real.is_relative_to(point) and len(point) >= len(found.point):  # a later mount hides an earlier one
+            found = Mount(mount.fstype, point, _lock_options(mount.opts), server_of(mount.device))
     return found
 
 

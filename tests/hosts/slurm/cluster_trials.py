@@ -1,4 +1,4 @@
-"""Train under jobscripts/restarts.sbatch through seeded faults of storage and programs, on 3 hosts and a spare.
+"""Train under job.sbatch --restarts through seeded faults of storage and programs, on 3 hosts and a spare.
 
 PYTHONPATH=tests python tests/hosts/slurm/cluster_trials.py --trials 30 --out results/restarts
 """
@@ -152,7 +152,7 @@ def main():
     rows = [future.result() for future in futures]
     lines = [
         *heading("Training through faults of storage and programs", f"make cluster-trials TRIALS={len(rows)}"),
-        "The jobs ran `restarts.sbatch` on 3 virtual hosts and a spare. Storage faults were injected into libc,",
+        "The jobs ran `job.sbatch --restarts` on 3 virtual hosts and a spare. Storage faults were injected into libc,",
         f"and HPCDIST_STORAGE_TIMEOUT was {STORAGE_TIMEOUT} s. Every run has the bits of an undisturbed run. None",
         "renamed a checkpoint, went back behind one, or blamed a healthy host.",
         "",

@@ -1,4 +1,4 @@
-"""Train under jobscripts/restarts.sbatch on 6 virtual hosts, strike seeded faults, and compare with an undisturbed run.
+"""Train under job.sbatch --restarts on 6 virtual hosts, strike seeded faults, and compare with an undisturbed run.
 
 PYTHONPATH=tests python tests/hosts/slurm/host_trials.py --trials 30 --out results/restarts
 """
@@ -24,7 +24,7 @@ from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.tools.cluster import slurm as installed
 from hpcdist.tools.cluster import state
 
-SCRIPT = Path(__file__).parents[3] / "jobscripts" / "restarts.sbatch"
+SCRIPT = Path(__file__).parents[3] / "jobscripts" / "job.sbatch"
 HOSTS = [f"n{number}" for number in range(1, 7)]
 KINDS = "kill", "cut", "stop", "second fault during a restart", "second fault during a save"
 # While the file `slow` exists, a step takes 0.2 s. The run thus lasts for as long as a trial needs it.
@@ -75,15 +75,21 @@ def undisturbed(folder):
     return final_state(folder / "run")
 
 
+def submit(slurm, *flags, command, env=None):
+    """Submit a job that restarts `command`, with one rank per host."""
+    shape = "--no-kill", "--ntasks-per-node=1", "--cpus-per-task=1"
+    return slurm.submit(SCRIPT, *shape, *flags, arguments=["--restarts", *command], env=env)
+
+
 class Job:
     """A job of the script, in the folder of `slurm`."""
 
-    def __init__(self, slurm, *arguments, nodes=6, **variables):
+    def __init__(self, slurm, *arguments, program=("hpcdist", "train"), nodes=6, **variables):
         self.slurm, self.out, self.harmed = slurm, slurm.folder / "out", set()
         (slurm.folder / "model.py").write_text(MODEL)
         (slurm.folder / "slow").touch()
         variables = {name: str(value) for name, value in {"OUT": self.out, **variables}.items()}
-        self.id = slurm.submit(SCRIPT, f"--nodes={nodes}", arguments=arguments, env=variables)
+        self.id = submit(slurm, f"--nodes={nodes}", command=[*program, *arguments], env=variables)
 
     def wait(self, condition, seconds=150):
         eventually(condition, seconds, lambda: f"{self.attempts()}\n{self.slurm.story(self.id)}")
@@ -196,7 +202,7 @@ def report(rows):
     ]
     lines = [
         *heading("Training through the loss of hosts", f"make host-trials TRIALS={len(rows)}"),
-        "The jobs ran on 6 virtual hosts under Slurm, with the defaults of `restarts.sbatch`.",
+        "The jobs ran on 6 virtual hosts under Slurm, with the defaults of `job.sbatch --restarts`.",
         "Every run below completed, left no process behind, and has the bits of an undisturbed run on one rank.",
         "Recovery is the time from the last fault until the next attempt begins its first step. After a host was",
         f"killed or cut off, its median is {statistics.median(deaths):.1f} s and its maximum {max(deaths):.1f} s.",

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.limit(400)
 
 def test_a_default_plugin_that_does_not_suit_the_library_is_passed_over(slurm):
     program = ["python", "-c", "from mpi4py import MPI; assert MPI.COMM_WORLD.size == 2"]
-    job = slurm.submit(SCRIPTS / "program.sbatch", arguments=program, env={"SLURM_MPI_TYPE": "pmi2"})
+    job = slurm.submit(SCRIPTS / "job.sbatch", "--nodes=2", arguments=program, env={"SLURM_MPI_TYPE": "pmi2"})
     complete(slurm, job)
     assert "--mpi=pmix; it passed a trial step" in slurm.story(job)
 

@@ -28,6 +28,7 @@ SCRIPTS = Path(__file__).parents[3] / "jobscripts"
 CUPY_VENV = os.environ.get("HPCDIST_CUPY_VENV", "")
 DONE = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 SMALL = ["--algorithms", "ring", "--min-bytes", "4KiB", "--max-bytes", "16KiB", "--time-limit", "0.01"]
+TRAIN_WITH_DOCTOR = ["--doctor", "hpcdist", "train"]
 TRAIN = ["--model", "softmax", "--epochs", "1"]
 FASHION = "/usr/share/datasets/fashion-mnist"
 RESNET = [
@@ -90,22 +91,22 @@ def test_gpu_sweep_covers_every_available_path_and_merges_one_report(cluster, gp
 
 @pytest.mark.parametrize("gpus", [2, pytest.param(4, marks=soak)])
 def test_gpu_training_passes_its_doctor_step_and_completes(cluster, gpus):
-    script, env = SCRIPTS / "train-gpu.sbatch", emulated(cluster, gpus)
-    job = completed(cluster, cluster.submit(script, *flags_for(gpus), arguments=[*TRAIN, "--batch", "100"], env=env))
-    assert f"{2 * gpus} ranks with a GPU each" in (cluster.folder / f"train-gpu-{job}.out").read_text()
-    assert (
-        json.loads((cluster.folder / f"train-gpu-{job}" / "summary.json").read_text())["execution"]["device"] == "cuda"
-    )
+    arguments = [*TRAIN_WITH_DOCTOR, *TRAIN, "--batch", "100"]
+    job = cluster.submit(SCRIPTS / "job.sbatch", *flags_for(gpus), arguments=arguments, env=emulated(cluster, gpus))
+    completed(cluster, job)
+    assert f"{2 * gpus} ranks with a GPU each" in (cluster.folder / f"job-{job}.out").read_text()
+    assert json.loads((cluster.folder / f"job-{job}" / "summary.json").read_text())["execution"]["device"] == "cuda"
 
 
 @soak
 @pytest.mark.parametrize(
-    ("name", "arguments"), [("sweep", SMALL), ("train", [*TRAIN, "--batch", "100", "--path", "aware"])]
+    ("name", "arguments"),
+    [("sweep-gpu", SMALL), ("job", [*TRAIN_WITH_DOCTOR, *TRAIN, "--batch", "100", "--path", "aware"])],
 )
 def test_gpu_scripts_complete_with_a_cuda_aware_mpi(slurm, name, arguments):
     env = emulated(slurm, 2) | aware_library()
-    job = completed(slurm, slurm.submit(SCRIPTS / f"{name}-gpu.sbatch", *flags_for(2), arguments=arguments, env=env))
-    if name == "sweep":
+    job = completed(slurm, slurm.submit(SCRIPTS / f"{name}.sbatch", *flags_for(2), arguments=arguments, env=env))
+    if name == "sweep-gpu":
         rows = json.loads((slurm.folder / f"sweep-gpu-{job}" / "sweep.json").read_text())["results"]
         assert not any(row["wrong"] for row in rows)
         assert {row["nodes"] for row in rows if (row["algorithm"], row["path"]) == ("ring", "aware")} == {1, 2}
@@ -259,7 +260,9 @@ def test_training_continues_across_a_time_limit_with_a_cuda_aware_mpi(slurm, alg
 def submit_resnet(slurm, name, *arguments):
     """Start training ResNet-20 with the real CUDA-aware MPI, and return the job and its output folder."""
     env = emulated(slurm, 2) | aware_library() | {"OUT": str(slurm.folder / name)}
-    job = slurm.submit(SCRIPTS / "train-gpu.sbatch", *flags_for(2), arguments=[*RESNET, *arguments], env=env)
+    job = slurm.submit(
+        SCRIPTS / "job.sbatch", *flags_for(2), arguments=[*TRAIN_WITH_DOCTOR, *RESNET, *arguments], env=env
+    )
     return job, slurm.folder / name
 
 
@@ -280,7 +283,7 @@ def test_a_pytorch_resnet_trains_on_two_hosts_as_on_the_cpu(slurm):
         assert losses_of(slurm, job, out) == pytest.approx(expected, rel=1e-4)
         assert (
             f"gradients aware between nodes and peer within, all-reduce by {algorithm}"
-            in (slurm.folder / f"train-gpu-{job}.out").read_text()
+            in (slurm.folder / f"job-{job}.out").read_text()
         )
 
 

@@ -18,7 +18,7 @@ SCRIPTS = Path(__file__).parents[3] / "jobscripts"
 DONE = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 TWO = ["--nodes=2"]
 SMALL = ["--min-bytes", "64", "--max-bytes", "4KiB", "--step-factor", "8", "--time-limit", "0.02"]
-TRAIN = ["--model", "softmax", "--batch", "64", "--seed", "5", "--algorithm", "ring"]
+TRAIN = ["hpcdist", "train", "--model", "softmax", "--batch", "64", "--seed", "5", "--algorithm", "ring"]
 
 pytestmark = pytest.mark.limit(400)
 
@@ -117,9 +117,10 @@ def with_torch():
 
 
 def test_a_script_for_gloo_trains_on_the_backend_on_four_hosts(slurm):
-    job = submit(slurm, "torch.sbatch", "--nodes=4", arguments=[SCRIPTS / "torch_ddp.py"], env=with_torch())
+    program = ["python", "-m", "hpcdist.dropin", SCRIPTS / "torch_ddp.py"]
+    job = submit(slurm, "job.sbatch", "--nodes=4", arguments=program, env=with_torch())
     complete(slurm, job)
-    said = (slurm.folder / f"torch-{job}.out").read_text()
+    said = (slurm.folder / f"job-{job}.out").read_text()
     assert "4 ranks, backend hpcdist" in said
     assert "epoch 5: loss 0.1832" in said  # as with Gloo, and as torch_alone.py prints
 
@@ -127,9 +128,9 @@ def test_a_script_for_gloo_trains_on_the_backend_on_four_hosts(slurm):
 @pytest.mark.parametrize("name", ["own_model.py", pytest.param("torch_together.py", marks=pytest.mark.soak)])
 def test_user_program_runs_on_all_ranks(slurm, name):
     env = with_torch() if name.startswith("torch") else {}
-    job = submit(slurm, "program.sbatch", *TWO, arguments=["python", SCRIPTS / name], env=env)
+    job = submit(slurm, "job.sbatch", *TWO, arguments=["python", SCRIPTS / name], env=env)
     complete(slurm, job)
-    said = (slurm.folder / f"program-{job}.out").read_text()
+    said = (slurm.folder / f"job-{job}.out").read_text()
     lines = [line for line in said.splitlines() if "loss" in line]
     assert len(lines) == (1 if name == "own_model.py" else 10), said
 
@@ -137,11 +138,11 @@ def test_user_program_runs_on_all_ranks(slurm, name):
 @pytest.mark.soak
 def test_controller_client_uses_islands_from_separate_slurm_jobs(slurm):
     start = ["hpcdist", "controller", "start", "--", "python", SCRIPTS / "one_client.py"]
-    client = submit(slurm, "program.sbatch", "--nodes=1", arguments=start)
+    client = submit(slurm, "job.sbatch", "--nodes=1", arguments=start)
     flags = ["--nodes=1", "--ntasks-per-node=2", "--array=1-2", f"--dependency=after:{client}"]
-    islands = submit(slurm, "program.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
+    islands = submit(slurm, "job.sbatch", *flags, arguments=["hpcdist", "controller", "attach"])
     complete(slurm, client)
-    assert "[3. 5.] [2. 4.]" in (slurm.folder / f"program-{client}.out").read_text()
+    assert "[3. 5.] [2. 4.]" in (slurm.folder / f"job-{client}.out").read_text()
     eventually(lambda: all(task["JobState"] in DONE for task in slurm.tasks(islands)), 60)
     assert {task["JobState"] for task in slurm.tasks(islands)} == {"COMPLETED"}, slurm.story(islands)
 
@@ -170,35 +171,36 @@ def test_training_waits_for_tuning_and_uses_its_table(slurm):
     tune = submit(slurm, "tune.sbatch", *TWO, arguments=SMALL)
     table = f"tune-{tune}/selection.json"
     after = [f"--dependency=afterok:{tune}", "--kill-on-invalid-dep=yes"]
-    quick = ["--model", "softmax", "--epochs", "1"]
-    train = submit(slurm, "train.sbatch", *TWO, *after, arguments=quick, env={"HPCDIST_SELECTION": table})
+    quick = ["hpcdist", "train", "--explain", "--model", "softmax", "--epochs", "1"]
+    train = submit(slurm, "job.sbatch", *TWO, *after, arguments=quick, env={"HPCDIST_SELECTION": table})
     complete(slurm, tune)
     complete(slurm, train)
-    assert f"{table} selects it" in (slurm.folder / f"train-{train}.out").read_text()
-    assert json.loads((slurm.folder / f"train-{train}" / "summary.json").read_text())["completed"]
+    assert f"{table} selects it" in (slurm.folder / f"job-{train}.out").read_text()
+    assert json.loads((slurm.folder / f"job-{train}" / "summary.json").read_text())["completed"]
 
 
 def test_training_is_cancelled_if_tuning_fails(slurm):
     tune = submit(slurm, "tune.sbatch", *TWO, arguments=["--algorithms", "none"])
-    train = submit(slurm, "train.sbatch", *TWO, f"--dependency=afterok:{tune}", "--kill-on-invalid-dep=yes")
+    after = [f"--dependency=afterok:{tune}", "--kill-on-invalid-dep=yes"]
+    train = submit(slurm, "job.sbatch", *TWO, *after, arguments=TRAIN)
     assert slurm.wait_for(tune, *DONE) == "FAILED"
     assert slurm.wait_for(train, *DONE) == "CANCELLED"
-    assert not (slurm.folder / f"train-{train}").exists()
+    assert not (slurm.folder / f"job-{train}").exists()
 
 
 def test_wrong_launcher_fails_the_job_with_advice(slurm):
-    job = submit(slurm, "train.sbatch", *TWO, env={"LAUNCH": "srun --mpi=pmi2"})
+    job = submit(slurm, "job.sbatch", *TWO, arguments=TRAIN, env={"LAUNCH": "srun --mpi=pmi2"})
     assert slurm.wait_for(job, *DONE) == "FAILED"
-    assert "srun --mpi=pmix" in (slurm.folder / f"train-{job}.out").read_text()
+    assert "srun --mpi=pmix" in (slurm.folder / f"job-{job}.out").read_text()
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
 def test_training_requeued_twice_matches_the_losses_of_an_uninterrupted_run(slurm, launch):
     arguments = [*TRAIN, "--epochs", "150"]
-    whole = submit(slurm, "train.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
-    cut = submit(slurm, "resume.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
-    folder = slurm.folder / f"resume-{cut}"
+    whole = submit(slurm, "job.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
+    cut = submit(slurm, "job.sbatch", *TWO, "--exclusive", arguments=arguments, env={"LAUNCH": launch})
+    folder = slurm.folder / f"job-{cut}"
     for restart in range(2):
         before = steps(folder)
         eventually(lambda so_far=before: steps(folder) > so_far + 30, 90, lambda: slurm.story(cut))
@@ -207,30 +209,30 @@ def test_training_requeued_twice_matches_the_losses_of_an_uninterrupted_run(slur
         assert slurm.show(cut)["Restarts"] == str(restart + 1)
     complete(slurm, cut)
     complete(slurm, whole)
-    found, wanted = losses(folder), losses(slurm.folder / f"train-{whole}")
+    found, wanted = losses(folder), losses(slurm.folder / f"job-{whole}")
     assert found == wanted
     summary = json.loads((folder / "summary.json").read_text())
     assert summary["completed"]
     assert 0 < summary["resumed_from"] < summary["steps"] == len(found)
-    assert (slurm.folder / f"resume-{cut}.out").read_text().count("stopped with a checkpoint; requeueing") == 2
+    assert (slurm.folder / f"job-{cut}.out").read_text().count("stopped with a checkpoint; requeueing") == 2
 
 
 def test_training_checkpoints_before_the_time_limit_and_resumes_in_a_new_allocation(slurm):
     arguments = [*TRAIN, "--epochs", "100000"]  # more than any allocation here has time for
-    job = submit(slurm, "resume.sbatch", *TWO, "--time=1", "--signal=B:USR1@50", arguments=arguments)
-    folder = slurm.folder / f"resume-{job}"
+    job = submit(slurm, "job.sbatch", *TWO, "--time=1", "--signal=B:USR1@50", arguments=arguments)
+    folder = slurm.folder / f"job-{job}"
     eventually(lambda: (folder / "stopped.json").exists(), 90, lambda: slurm.story(job))
     slurm.start_now(job)
     done = json.loads(max((folder / "checkpoints").glob("step-*/manifest.json")).read_text())["manifest"]["step"]
     eventually(lambda: steps(folder) > done + 30, 60, lambda: slurm.story(job))
-    assert "resumed from" in (slurm.folder / f"resume-{job}.out").read_text()
+    assert "resumed from" in (slurm.folder / f"job-{job}.out").read_text()
 
 
 @pytest.mark.soak
 def test_training_resumes_after_preemption_by_an_urgent_job(slurm):
     arguments = [*TRAIN, "--epochs", "60"]
-    job = submit(slurm, "resume.sbatch", "--nodes=4", "--exclusive", arguments=arguments)
-    folder = slurm.folder / f"resume-{job}"
+    job = submit(slurm, "job.sbatch", "--nodes=4", "--exclusive", arguments=arguments)
+    folder = slurm.folder / f"job-{job}"
     eventually(lambda: steps(folder) > 30, 90, lambda: slurm.story(job))
     urgent = slurm.submit(slurm.write("urgent.sbatch", "true"), "--partition=urgent", "--nodes=4", "--exclusive")
     complete(slurm, urgent)
@@ -248,8 +250,8 @@ def _is_first_training_rank(process):
 @pytest.mark.soak
 def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
     arguments = [*TRAIN, "--epochs", "60", "--checkpoint-every", "50"]
-    job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments)
-    folder = slurm.folder / f"resume-{job}"
+    job = submit(slurm, "job.sbatch", *TWO, arguments=arguments)
+    folder = slurm.folder / f"job-{job}"
     eventually(lambda: steps(folder) > 120, 90, lambda: slurm.story(job))
     ranks = [each for each in members(slurm.name) if _is_first_training_rank(each)]
     assert ranks
@@ -271,13 +273,13 @@ def test_training_resumes_on_other_hosts_after_a_host_failure(slurm):
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix", "mpirun"])
 def test_training_is_requeued_if_a_crash_ends_its_step_before_slurm_notices(slurm, launch):
     arguments = [*TRAIN, "--epochs", "100000", "--checkpoint-every", "50"]
-    job = submit(slurm, "resume.sbatch", *TWO, arguments=arguments, env={"LAUNCH": launch})
-    eventually(lambda: steps(slurm.folder / f"resume-{job}") > 120, 90, lambda: slurm.story(job))
+    job = submit(slurm, "job.sbatch", *TWO, arguments=arguments, env={"LAUNCH": launch})
+    eventually(lambda: steps(slurm.folder / f"job-{job}") > 120, 90, lambda: slurm.story(job))
     victim = slurm.exec("scontrol", "show", "hostnames", slurm.show(job)["NodeList"]).stdout.split()[-1]
     slurm.cluster("kill", victim)
     try:
         eventually(lambda: slurm.show(job).get("Restarts") == "1", 120, lambda: slurm.story(job))
-        log = slurm.folder / f"resume-{job}.out"
+        log = slurm.folder / f"job-{job}.out"
         eventually(lambda: "resumed from" in log.read_text(), 150, lambda: slurm.story(job))
         assert int(re.search(r"resumed from \S+ after (\d+)", log.read_text())[1]) >= 50
         assert victim not in slurm.exec("scontrol", "show", "hostnames", slurm.show(job)["NodeList"]).stdout.split()
@@ -290,8 +292,7 @@ def test_training_is_requeued_if_a_crash_ends_its_step_before_slurm_notices(slur
 @pytest.mark.parametrize(
     ("name", "arguments", "refused", "result"),
     [
-        ("resume.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
-        ("train.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
+        ("job.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
         ("tune.sbatch", SMALL, ["--algorithms", "none"], "busbw.png"),
     ],
 )
@@ -305,33 +306,33 @@ def test_a_refused_job_fails_and_keeps_the_result_of_an_earlier_one(slurm, name,
 
 
 @pytest.mark.parametrize("launch", ["srun -K --mpi=pmix --cpu-bind=cores", "mpirun"])
-def test_each_rank_sees_all_gpus_of_its_node_with_its_own_listed_first(slurm, launch):
+def test_each_rank_sees_all_gpus_of_its_node_and_gets_the_nic_of_its_own(slurm, launch):
     flags = [*TWO, "--gpus-per-node=2", "--ntasks-per-node=2", "--cpus-per-task=1"]
     tell = slurm.write("tell.sh", 'echo "$1 $CUDA_VISIBLE_DEVICES $UCX_NET_DEVICES" >> "told-$(hostname)"')
     tell.chmod(0o755)
-    env = {"LAUNCH": launch, "PROGRAM": str(tell), "NICS": "card0 card1"}
-    job = submit(slurm, "train-gpu.sbatch", *flags, arguments=["hello"], env=env)
+    env = {"LAUNCH": launch, "NICS": "card0 card1"}
+    job = submit(slurm, "job.sbatch", *flags, arguments=[tell, "hello"], env=env)
     complete(slurm, job)
     for path in (slurm.folder / "told-n1", slurm.folder / "told-n2"):
-        assert sorted(path.read_text().splitlines()) == ["hello 0,1 card0", "hello 1,0 card1"]
+        assert sorted(path.read_text().splitlines()) == ["hello 0,1 card0", "hello 0,1 card1"]
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", ["train.sbatch", "resume.sbatch", "restarts.sbatch"])
-def test_out_among_the_options_counts_as_the_scripts_folder(slurm, name):
-    complete(slurm, submit(slurm, name, "--nodes=1", arguments=[*TRAIN, "--steps", "5", "--out", f"own-{name}"]))
-    assert (slurm.folder / f"own-{name}" / "summary.json").exists()
+@pytest.mark.parametrize("flags", [[], ["--restarts"]], ids=["plain", "restarts"])
+def test_out_among_the_options_counts_as_the_scripts_folder(slurm, flags):
+    complete(
+        slurm, submit(slurm, "job.sbatch", "--nodes=1", arguments=[*flags, *TRAIN, "--steps", "5", "--out", "own"])
+    )
+    assert (slurm.folder / "own" / "summary.json").exists()
 
 
 @pytest.mark.soak
 def test_a_job_is_requeued_at_the_time_limit_although_its_save_fails(slurm):
-    job = submit(
-        slurm, "resume.sbatch", "--nodes=1", arguments=[*TRAIN, "--epochs", "100000", "--checkpoint-every", "0"]
-    )
-    folder = slurm.folder / f"resume-{job}"
+    job = submit(slurm, "job.sbatch", "--nodes=1", arguments=[*TRAIN, "--epochs", "100000", "--checkpoint-every", "0"])
+    folder = slurm.folder / f"job-{job}"
     eventually(lambda: steps(folder) > 30, 90, lambda: slurm.story(job))
     (folder / "checkpoints").rename(folder / "away")
     (folder / "checkpoints").touch()
     slurm.exec("scancel", "--batch", "--signal=USR1", job)
     eventually(lambda: slurm.show(job)["Restarts"] == "1", 90, lambda: slurm.story(job))
-    assert "stopped without a new checkpoint" in (slurm.folder / f"resume-{job}.out").read_text()
+    assert "stopped without a new checkpoint" in (slurm.folder / f"job-{job}.out").read_text()

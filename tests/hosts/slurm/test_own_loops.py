@@ -27,11 +27,11 @@ def test_an_example_learns_fashion_mnist_and_resumes_after_a_kill(slurm, tmp_pat
 
     def submit(checkpoints):
         options = [data, "--algorithm", algorithm, "--epochs", "4", "--checkpoints", checkpoints]
-        return slurm.submit(SCRIPTS / "program.sbatch", *THREE_RANKS, arguments=["python", SCRIPTS / name, *options])
+        return slurm.submit(SCRIPTS / "job.sbatch", *THREE_RANKS, arguments=["python", SCRIPTS / name, *options])
 
     def result(job):
         assert slurm.wait_for(job, "COMPLETED", "FAILED", seconds=500) == "COMPLETED", slurm.story(job)
-        output = (slurm.folder / f"program-{job}.out").read_text()
+        output = (slurm.folder / f"job-{job}.out").read_text()
         accuracy, step = re.search(r"test accuracy (\S+) %, resumed from step (\d+)", output).groups()
         return float(accuracy), int(step)
 

@@ -1,4 +1,4 @@
-"""jobscripts/restarts.sbatch under a real Slurm, with hosts that are killed or cut off."""
+"""`job.sbatch --restarts` under a real Slurm, with hosts that are killed or cut off."""
 
 import os
 import re
@@ -79,7 +79,7 @@ def test_a_requeued_job_resumes(slurm, wanted, event):
 
 @pytest.mark.soak
 def test_an_error_of_the_program_fails_the_job_with_its_exit_code(slurm):
-    job = Job(slurm, "-c", "import os, time; time.sleep(99 * (os.environ['RANK'] != '1')); exit(3)", PROGRAM="python")
+    job = Job(slurm, "-c", "import os, time; time.sleep(99 * (os.environ['RANK'] != '1')); exit(3)", program=["python"])
     slurm.wait_for(job.id, "FAILED")
     assert slurm.show(job.id)["ExitCode"] == "3:0"
     assert [(each["cause"], each["failed_hosts"]) for each in job.attempts()] == [
@@ -113,10 +113,10 @@ if dist.get_rank() == 0:
 @pytest.mark.soak
 def test_a_ddp_script_with_its_own_checkpoints_survives_a_killed_host(slurm):
     (slurm.folder / "ddp.py").write_text(DDP)
-    job = Job(slurm, nodes=3, PROGRAM="python ddp.py", HPCDIST_VENV=environment("HPCDIST_TORCH_VENV"))
+    job = Job(slurm, nodes=3, program=["python", "ddp.py"], HPCDIST_VENV=environment("HPCDIST_TORCH_VENV"))
     job.wait((slurm.folder / "state.pt").exists)
     job.strike("kill", "n2")
     job.wait(lambda: len(job.attempts()) == 2)
     job.finish()
-    output = (slurm.folder / f"restarts-{job.id}.out").read_text()
+    output = (slurm.folder / f"job-{job.id}.out").read_text()
     assert re.search(r"attempt 1 went from step [1-9]\d* to mean weight 1.00", output), output

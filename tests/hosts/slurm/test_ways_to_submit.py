@@ -1,10 +1,10 @@
-"""jobscripts/restarts.sbatch with the options, settings and signals of real clusters, and through two seeded faults."""
+"""`job.sbatch --restarts` with the options, settings and signals of real clusters, and through two seeded faults."""
 
 import json
 
 import pytest
 from cluster_trials import trial
-from host_trials import SCRIPT, undisturbed
+from host_trials import submit, undisturbed
 from support.waiting import eventually
 
 pytestmark = pytest.mark.limit(600)
@@ -24,7 +24,7 @@ time.sleep(1000)
 
 def started(slurm, *arguments, **variables):
     (slurm.folder / "mine.py").write_text(SAVES_SLOWLY)
-    job = slurm.submit(SCRIPT, "--nodes=1", arguments=arguments, env={"PROGRAM": "python mine.py", **variables})
+    job = submit(slurm, "--nodes=1", command=["python", "mine.py", *arguments], env=variables)
     eventually((slurm.folder / "started").exists, 60, lambda: slurm.story(job))
     return job
 
@@ -50,10 +50,10 @@ def test_training_outlasts_a_seeded_fault(slurm, tmp_path_factory, seed):
 )
 def test_ranks_get_their_gpus_with_an_export_list_and_labelled_output(slurm, request_, visible):
     program = slurm.write("mine.sh", "echo sees $CUDA_VISIBLE_DEVICES.")
-    export = f"--export=PATH,SLURM_CONF,SLURM_LABELIO=1,PROGRAM=bash {program}"
-    job = slurm.submit(SCRIPT, "--nodes=3", request_, export)
+    export = "--export=PATH,SLURM_CONF,SLURM_LABELIO=1"
+    job = submit(slurm, "--nodes=3", request_, export, command=["bash", program])
     assert slurm.wait_for(job, "COMPLETED", "FAILED") == "COMPLETED", slurm.story(job)
-    assert (slurm.folder / f"restarts-{job}.out").read_text().count(f"sees {visible}.") == 2
+    assert (slurm.folder / f"job-{job}.out").read_text().count(f"sees {visible}.") == 2
 
 
 @pytest.mark.soak
@@ -71,7 +71,7 @@ def test_a_job_whose_steps_get_sigterm_is_requeued_and_blames_no_host(slurm, pro
     job = started(slurm, program)
     slurm.exec("scancel", "--signal=TERM", job)
     wait_for_requeue(slurm, job)
-    attempts = json.loads((slurm.folder / f"restarts-{job}" / "attempts.json").read_text())["attempts"]
+    attempts = json.loads((slurm.folder / "attempts.json").read_text())["attempts"]
     assert (attempts[0]["cause"], attempts[0]["failed_hosts"]) == ("stopped on request", [])
 
 
@@ -85,7 +85,7 @@ def test_a_program_without_a_handler_is_requeued_at_the_time_limit(slurm):
 @pytest.mark.soak
 def test_requeues_without_progress_are_limited(slurm):
     program = slurm.write("mine.sh", "exit 85")
-    job = slurm.submit(SCRIPT, "--nodes=1", env={"PROGRAM": f"bash {program}", "IDLE_STARTS": "2"})
+    job = submit(slurm, "--nodes=1", command=["bash", program], env={"IDLE_STARTS": "2"})
     wait_for_requeue(slurm, job)
     slurm.start_now(job)
     slurm.wait_for(job, "FAILED")
@@ -95,6 +95,6 @@ def test_requeues_without_progress_are_limited(slurm):
 @pytest.mark.soak
 def test_the_interval_of_a_configuration_file_beats_the_scripts(slurm):
     (slurm.folder / "mine.toml").write_text("checkpoint-every = 20\nepochs = 1\n")
-    job = slurm.submit(SCRIPT, "--nodes=1", arguments=("--config", "mine.toml"), env={"OUT": "run"})
+    job = submit(slurm, "--nodes=1", command=("hpcdist", "train", "--config", "mine.toml"), env={"OUT": "run"})
     assert slurm.wait_for(job, "COMPLETED", "FAILED") == "COMPLETED"
     assert (slurm.folder / "run/checkpoints/step-00000040").exists()

@@ -51,8 +51,7 @@ print(*(name for name in sys.modules if name.startswith("hpcdist.")))
 """
     loaded, warning = start(sys.executable, "-c", program).splitlines()
     assert {name.removeprefix("hpcdist.") for name in loaded.split()} == {
-        *("_version", "compat", "compat.aliases", "compat.deprecation", "compat.importer", "util", "util.shutdown"),
-        *(f"compat.aliases.{group}" for group in ("collectives", "tools", "training")),
+        *("_version", "util", "util.shutdown"),
         *("adapters", "adapters.backend", "adapters.backend.entry"),
     }
     assert "cannot register the torch.distributed backend" in warning

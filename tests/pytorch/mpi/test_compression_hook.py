@@ -11,8 +11,9 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch_models import LAST, RANK, assert_same_on_all_ranks, batch, flat, loss_of, mlp
 
 from hpcdist.adapters.compression import CompressionState, compression_hook
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.sgd.reduction.methods import METHODS
+from hpcdist.util import notes
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]
 
@@ -57,6 +58,46 @@ def test_every_codec_trains_and_resumes_bit_for_bit(method, group):
     again.load_state_dict(saved["hook"])
     assert torch.equal(train(resumed, range(6, 20)), expected)
     state.close(), again.close()
+
+
+@pytest.mark.parametrize("codec", ["onebit", "powersgd:1"])
+def test_a_state_without_the_mark_keeps_its_values(codec, caplog):
+    notes.forget()
+    ddp, state = hooked(codec)
+    train(ddp, range(2))
+    stored = state.state_dict()
+    del stored["corrected"]
+    _, resumed = hooked(codec)
+    for _ in range(2):
+        resumed.load_state_dict(stored)
+    loaded = resumed.state_dict()
+    assert stored["arrays"]["lost"].any()
+    torch.testing.assert_close(loaded["arrays"], stored["arrays"], rtol=0, atol=0)
+    differs = codec == "onebit"  # otherwise a stored verify.json must still fit
+    assert ("corrected" in loaded) == differs
+    assert caplog.text.count("corrected method") == (differs and RANK == 0)
+    state.close(), resumed.close()
+
+
+def test_onebit_keeps_the_residual_of_a_parameter_in_that_order():
+    """So the hook need not reorder the residual of a state without the mark."""
+    _, state = hooked("onebit", nn.Conv2d(2, 3, 2, bias=False))
+    residual = torch.arange(24.0)
+    stored = state.state_dict() | {"arrays": {"lost": residual}}
+    del stored["corrected"]
+    state.load_state_dict(stored)
+    assert torch.equal(state.state_dict()["arrays"]["lost"], residual)
+    assert [bucket._order for bucket in state._reducer.bucket_reducers] == [None]
+    state.close()
+
+
+def test_an_incomplete_state_is_refused():
+    _, state = hooked("powersgd:1")
+    stored = state.state_dict()
+    del stored["arrays"][next(name for name in stored["arrays"] if name.startswith("directions"))]
+    with pytest.raises(ArgumentError, match="has no entry 'directions/"):
+        state.load_state_dict(stored)
+    state.close()
 
 
 class Mixed(nn.Module):

@@ -7,7 +7,7 @@ import pytest
 
 from hpcdist import algorithms
 from hpcdist.algorithms.racks import uplink_load
-from hpcdist.algorithms.table import FAMILIES, Trait
+from hpcdist.algorithms.table import FAMILIES
 from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
@@ -106,8 +106,7 @@ def test_invalid_parameters_are_refused(name):
 
 
 @pytest.mark.parametrize("name", FAMILIES, ids="{} family".format)
-def test_no_built_in_name_can_be_registered_silently(name, monkeypatch):
+def test_no_built_in_name_can_be_registered(name, monkeypatch):
     monkeypatch.setattr(algorithms.custom, "_registered", {})
-    is_free = Trait.REPLACEABLE in FAMILIES[name].traits
-    with pytest.warns(UserWarning, match="built-in") if is_free else pytest.raises(ValueError, match="built-in"):
+    with pytest.raises(ValueError, match="built-in"):
         algorithms.register(name, algorithms.ring)

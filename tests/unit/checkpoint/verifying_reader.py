@@ -17,7 +17,7 @@ def read(folder):
     with open(f"{folder}/manifest.json", encoding="utf-8") as file:
         outer = json.load(file)
     manifest = outer["manifest"]
-    if outer["format"] not in (2, 3, 4, 5) or outer["digest"] != digest(json.dumps(manifest, sort_keys=True).encode()):
+    if outer["format"] not in range(2, 9) or outer["digest"] != digest(json.dumps(manifest, sort_keys=True).encode()):
         raise ValueError("the manifest is damaged or has another format")
     for name, nbytes in manifest["files"].items():
         if os.path.getsize(f"{folder}/{name}") != nbytes:

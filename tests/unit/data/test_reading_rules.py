@@ -1,8 +1,7 @@
-"""The guesses about tables are frozen, apart from the corrections that are tested here."""
+"""Prices, totals, headers, durations and packed values are read with their right values."""
 
 from pathlib import Path
 
-import frozen_tables
 import h5py
 import numpy as np
 import pyarrow as pa
@@ -10,8 +9,8 @@ import pyarrow.parquet
 import pytest
 
 from hpcdist.data import importing
+from hpcdist.data.conventions import FORMAT, RAW_VALUES
 from hpcdist.data.encoding import Encoding
-from hpcdist.data.reading_rules import CURRENT, RELEASE_0_5
 from hpcdist.data.sample_source import DataError
 from hpcdist.data.source import ALL, blocks_of
 from hpcdist.data.tables.table_options import TableOptions
@@ -31,21 +30,12 @@ def read(*lines, **options):
     return importing.read(Path("t.csv"), options=TableOptions(**options))
 
 
-@pytest.mark.parametrize(
-    ("rules", "count"), [pytest.param(CURRENT, 200, marks=pytest.mark.long), (RELEASE_0_5, 20)], ids=["newest", "0.5.0"]
-)
-def test_guesses_are_those_of_release_0_5(rules, count):
-    recorded = Path(frozen_tables.__file__).with_suffix(".txt").read_text().split()
-    assert [frozen_tables.digest(".", seed, rules=rules) for seed in range(count)] == recorded[:count]
-
-
 @pytest.mark.parametrize("mark", ".,")
 @pytest.mark.parametrize("form", ["${}", "{} €", "{}%", "R$ {}", "CHF {}", "{} kr", "₪{}", "{} zł"])
 def test_a_last_column_of_prices_is_the_label(form, mark):
     prices = 100.25 + np.arange(40)
     lines = [f"{row % 7};{row % 3};" + form.format(price).replace(".", mark) for row, price in enumerate(prices)]
     assert values(read("a;b;price", *lines))[1].tolist() == prices.tolist()
-    assert read("a;b;price", *lines, rules=RELEASE_0_5).encoding.label.name == "b"
 
 
 @pytest.mark.parametrize("losses", [1, 15, 50])
@@ -107,7 +97,7 @@ def test_netcdf_values_are_decoded(marker):
     x, y = values(importing.read(Path("d.nc")))
     assert x.tolist() == [[11, 12], [12, 13], [13, 11]]
     assert y.tolist() == [10.5, 11.5, 12.5]
-    assert values(importing.read(Path("d.nc"), options=TableOptions(rules=RELEASE_0_5)))[0].min() == -99
+    assert values(importing.read(Path("d.nc"), options=TableOptions(conventions=(RAW_VALUES,))))[0].min() == -99
 
 
 def test_netcdf_3_is_named():
@@ -129,6 +119,6 @@ def test_a_second_source_is_the_test_set(suffix):
     assert [array.tolist() for array in values(source, "test")] == [x.tolist(), [2, 1]]
 
 
-def test_newer_rules_are_refused():
+def test_an_encoding_of_a_newer_format_is_refused():
     with pytest.raises(ValueError, match="from a newer hpcdist"):
-        Encoding.from_json({"rules": CURRENT.number + 1}, "the encoding")
+        Encoding.from_json({"rules": FORMAT + 1}, "the encoding")

@@ -20,7 +20,6 @@ from hpcdist.launch.job.launchers import Library, loaded_library
 from hpcdist.launch.job.request import Request
 from hpcdist.launch.job.shape import shape_of
 from hpcdist.launch.job.state import State
-from hpcdist.launch.restarts.record import Attempt, Record
 from hpcdist.util.launcher_variables import batch_job, gpus_of_step
 
 TOOLS = {name: shutil.which(name) for name in ("bash", "env", "sleep", "timeout")}
@@ -222,16 +221,15 @@ def as_rank(monkeypatch):
 
 
 @pytest.mark.usefixtures("as_rank")
-@pytest.mark.parametrize(
-    ("visible", "message"),
-    [("", "no GPU is visible"), ("0,1", "no GPU for local rank 2: only 2 are visible; lower --ntasks-per-node")],
-)
-def test_a_rank_without_a_gpu_does_not_start_its_program(tmp_path, monkeypatch, visible, message):
-    monkeypatch.setattr(devices, "_visible_gpus", list)
-    os.environ["CUDA_VISIBLE_DEVICES"] = visible
-    result = invoke(["--role=rank", "--devices=first", "--state=.", "bash", "-c", ": > ran"])
+def test_a_rank_whose_driver_fails_does_not_start_its_program(tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise RuntimeError("cuInit of the CUDA driver failed")
+
+    monkeypatch.setattr(devices, "_cores_of_local_ranks", lambda *_: [set()])
+    monkeypatch.setattr(devices, "_visible_gpus", fail)
+    result = invoke(["--role=rank", "--with-gpus=true", "--state=.", "bash", "-c", ": > ran"])
     assert result.exit_code == 1
-    assert f"{socket.gethostname()}: {message}\n" in result.output
+    assert f"{socket.gethostname()}: cuInit of the CUDA driver failed\n" in result.output
     assert not (tmp_path / "ran").exists()
 
 
@@ -269,26 +267,15 @@ def test_a_rank_with_fewer_cores_than_the_log_has_promised_warns(monkeypatch, ca
     assert "has 4 of its 6 cores" in log
 
 
-def test_restarts_use_all_gpus_unless_an_earlier_release_began_the_run(tmp_path):
-    def planned():
-        return plan.make_plan(Request(batch_job(os.environ), ("true",), restarts=True), False).restarts
-
-    def run(settings):
-        record = Record(settings.record, "7", settings.follows_request)
-        record.attempts.append(Attempt(0, ["n1"], settings.ranks, 0.0))
-        record.save()
-        return settings.ranks
-
-    for gpus in (2, 4):
-        os.environ["SLURM_GPUS_PER_NODE"] = str(gpus)
-        assert run(planned()) == gpus
+@pytest.mark.parametrize("gpus", [2, 4])
+def test_restarts_use_all_gpus_whatever_an_earlier_job_has_used(tmp_path, gpus):
     (tmp_path / "attempts.json").write_text('{"format": 1, "job": "3", "attempts": [{"hosts": ["n1"], "ranks": 1}]}')
-    assert [run(planned()), run(planned())] == [1, 1]
-    os.environ["SLURM_NTASKS_PER_NODE"] = "4"
-    assert run(planned()) == 4
+    os.environ["SLURM_GPUS_PER_NODE"] = str(gpus)
+    request = Request(batch_job(os.environ), ("true",), restarts=True)
+    assert plan.make_plan(request, False).restarts.ranks == gpus
 
 
-def test_a_released_script_that_leaves_gpus_idle_warns():
+def test_a_script_that_leaves_gpus_idle_warns():
     flags = "--dry-run --restarts --devices unchanged -- hpcdist train"
     output = invoke(flags.split(), "SLURM_GPUS_PER_NODE=4 SLURM_NTASKS_PER_NODE=1").output
     assert "warning: 3 of 4 GPUs are idle" in output

@@ -11,6 +11,7 @@ from support.training import summary
 from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import importing, labels
+from hpcdist.data.tables.table_options import TableOptions
 
 TRAIN = "train --model softmax --epochs 1 --warmup 2"
 CODES = np.r_[48:58, 65:91, 97:123]
@@ -33,7 +34,7 @@ def store(name, form, columns):
     write("source.csv", **columns)
     hpcdist(f"data import source.csv -o {name}", *["--standardise"] if form == "standardised" else [])
     if form == "format 1":
-        hpcdist(f"data import source.csv -o {name} --force --reading-rules 1")
+        Path(name).write_bytes(importing.cached(Path("source.csv"), TableOptions(plain=True)).read_bytes())
         with h5py.File(name, "r+") as file:
             del file.attrs["table_encoding"]
 
@@ -123,21 +124,6 @@ def test_task_must_fit_a_data_set_that_needs_no_import():
     assert "--task regression does not fit" in hpcdist(f"{TRAIN} --data teacher --task regression", code=2)
 
 
-def forget(*settings):
-    file = Path("run/config.toml")
-    file.write_text(re.sub(rf"(?m)^({'|'.join(settings)}) = .*\n", "", file.read_text()))
-
-
-def test_run_that_took_codes_for_a_quantity_keeps_that_task():
-    write_targets(np.tile(CODES, 6))
-    hpcdist(f"{TRAIN} --data t.csv --reading-rules 2")
-    forget("task", "reading_rules")
-    hpcdist("train --config run/config.toml --out again")
-    assert summary("again")["test_rmse"] == summary()["test_rmse"] > 0
-    assert "test RMSE" in hpcdist("evaluate run")
-    assert "test RMSE" in hpcdist("train --resume auto --epochs 2")
-
-
 def test_a_regression_model_reads_imported_codes_as_targets():
     write_targets(np.tile(CODES, 6))
     hpcdist(f"{TRAIN} --data t.csv --task regression")
@@ -148,11 +134,3 @@ def test_a_regression_model_reads_imported_codes_as_targets():
         targets["test/x"] = codes["test/x"][()]
         targets["test/y"] = CODES[codes["test/y"][()]].astype(targets["train/y"].dtype)
     assert loss("run --data codes.h5") == pytest.approx(loss("run --data targets.h5"))
-
-
-def test_config_from_before_regression_keeps_its_classes():
-    write_targets(np.arange(100) ** 2)
-    hpcdist(f"{TRAIN} --data t.csv --task classification")
-    forget("task", "label", "reading_rules")
-    assert "using --reading-rules 1" in hpcdist("train --config run/config.toml --out again")
-    assert summary("again")["test_loss"] == summary()["test_loss"]

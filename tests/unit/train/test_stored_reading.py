@@ -1,7 +1,6 @@
 """A model gets its data as it did in training, and is tested on all of another source."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import h5py
@@ -24,32 +23,59 @@ def scores(data):
     return int(found[1]), float(found[2])
 
 
-@pytest.mark.parametrize(
-    ("number", "absent", "label"),
-    [
-        (1, "reading_rules|task|label", lambda row: ("0.5%", "1%", "2.5%")[row % 3]),
-        (2, "reading_rules|task", lambda row: ("0.5%", "1%", "2.5%")[row % 3]),
-        (3, "reading_rules", lambda row: f"${row}.25"),
-    ],
-)
-def test_a_stored_config_and_a_resumed_run_keep_their_rules(number, absent, label):
-    write("t.csv", "a,b,c", *(f"{row % 7 / 4},{row % 2},{label(row)}" for row in range(60)))
-    hpcdist(f"{TRAIN} --data t.csv --reading-rules {number}")
-    write("old.toml", re.sub(rf"(?m)^({absent}) = .*\n", "", Path("run/config.toml").read_text()))
-    hpcdist("train --config old.toml --data ./t.csv --out again")
-    assert summary("again")["test_loss"] == summary()["test_loss"]
-    assert "test accuracy" in hpcdist("train --resume auto --epochs 2")
-    stored = tomllib.loads(Path("run/config.toml").read_text())
-    assert (stored["reading_rules"], stored["task"]) == (number, "auto")
+def write_towns(name, encoding, rows=60):
+    towns = "Łódź", "Gdańsk", "Kraków"
+    lines = [f"{towns[row % 3]},{row % 7},{towns[row % 2]}" for row in range(rows)]
+    Path(name).write_text("\n".join(["from,a,label", *lines]), encoding)
 
 
-@pytest.mark.parametrize(("number", "century"), [(2, 20), (3, 19)])
-def test_a_model_keeps_its_century(number, century):
-    write("t.csv", "due,y", *(f"04/29/{row % 35:02},{row % 35 / 8}" for row in range(70)))
-    hpcdist(f"{TRAIN} --data t.csv --reading-rules {number}")
-    for name, prefix in {"short.csv": "", "long.csv": century}.items():
-        write(name, "due,y", *(f"04/29/{prefix}{year},{year / 8}" for year in range(30, 35)))
-    assert scores("short.csv") == scores("long.csv")
+def test_a_run_keeps_the_text_encoding_of_its_table():
+    write_towns("t.csv", "cp1250")
+    refusal = hpcdist(f"{TRAIN} --data t.csv", code=1)
+    assert re.search("line 2: this is not UTF-8 text; .*--encoding", refusal)
+    assert "data import" not in refusal
+    hpcdist(f"{TRAIN} --data t.csv --encoding windows-1250")
+    assert "resumed from" in hpcdist("train --resume auto --epochs 2")
+    assert summary()["data"]["classes"] == ["Gdańsk", "Łódź"]
+    assert "on 12 samples" in hpcdist("evaluate run")
+    own = scores("t.csv")
+    assert own[0] == 12
+    write_towns("t.csv", "utf-8")
+    assert scores("t.csv") == own
+    assert "resumed from" in hpcdist("train --resume auto --epochs 3")
+
+
+def test_another_table_does_not_inherit_the_text_encoding():
+    write_towns("t.csv", "cp1250")
+    hpcdist(f"{TRAIN} --data t.csv --encoding cp1250")
+    write_towns("unicode.csv", "utf-8", rows=50)
+    write_towns("excel.csv", "cp1250", rows=50)
+    assert "warning" not in hpcdist("evaluate run --data unicode.csv")
+    assert "--encoding" in hpcdist("evaluate run --data excel.csv", code=1)
+    assert scores("excel.csv --encoding cp1250") == scores("unicode.csv")
+
+
+def test_the_text_encoding_needs_a_codec_and_a_table():
+    write_towns("t.csv", "utf-8")
+    hpcdist("data import t.csv -o t.h5")
+    assert "no text encoding 'hex'" in hpcdist(f"{TRAIN} --data t.csv --encoding hex", code=2)
+    assert "t.h5 is no table" in hpcdist(f"{TRAIN} --data t.h5 --encoding cp1252", code=2)
+    hpcdist(f"{TRAIN} --data t.csv --encoding utf-8")
+    assert "no text encoding 'ansi2'" in hpcdist("evaluate run --encoding ansi2", code=2)
+    assert "t.h5 is no table" in hpcdist("evaluate run --data t.h5 --encoding utf-8", code=2)
+    assert scores("t.h5") == scores("t.csv")
+
+
+def test_a_model_of_arrays_takes_the_plain_numbers_of_a_table():
+    x = np.column_stack([1e9 + 64 * np.arange(60), np.arange(60) % 7]).astype(np.float32)
+    y = np.arange(60) % 2
+    np.savez("train", x=x, y=y)
+    np.savez("test", x=x[:20], y=y[:20])
+    np.savetxt("test.csv", np.column_stack([x, y])[:20], "%d", ",")
+    hpcdist(f"{TRAIN} --data train.npz")
+    assert scores("test.csv") == scores("test.npz")
+    write("gap.csv", *(f"{row + 9},{row % 7 or ''},{row % 2}" for row in range(1, 20)))
+    assert "has missing values, but training had none" in hpcdist("evaluate run --data gap.csv", code=1)
 
 
 def test_durations_are_converted_to_the_unit_of_training():
@@ -60,47 +86,6 @@ def test_durations_are_converted_to_the_unit_of_training():
     hpcdist(f"{TRAIN} --data train.parquet")
     assert scores("ns.parquet") == scores("ms.parquet")
     assert scores("ns.h5") == pytest.approx(scores("ms.h5"), abs=2e-4)
-
-
-def test_a_model_of_packed_numbers_gets_packed_numbers():
-    with h5py.File("d.nc", "w") as file:
-        file.update(x=np.arange(120, dtype=np.int16).reshape(60, 2), y=np.arange(60, dtype=np.int16))
-        for name in "xy":
-            file[name].attrs.update(scale_factor=0.25, add_offset=280.0)
-    hpcdist("data import d.nc -o packed.h5 --task regression --reading-rules 3")
-    hpcdist("data import d.nc -o decoded.h5")
-    hpcdist(f"{TRAIN} --data packed.h5")
-    assert scores("decoded.h5") == scores("d.nc") == scores("packed.h5")
-
-
-def import_by_both_rules(**attributes):
-    with h5py.File("d.nc", "w") as file:
-        file.update(x=np.arange(120, dtype=np.int16).reshape(60, 2) - 5, y=np.arange(60) // 30)
-        file["x"].attrs.update(attributes)
-    for number in (3, 4):
-        hpcdist(f"data import d.nc -o {number}.h5 --reading-rules {number}")
-
-
-@pytest.mark.parametrize(
-    "attributes", [{"_FillValue": 7}, {"scale_factor": 0.5}, {"_Unsigned": "true", "valid_min": 0}]
-)
-@pytest.mark.parametrize(("trained", "other"), [(3, 4), (4, 3)])
-def test_an_import_by_other_rules_names_those_of_the_model(attributes, trained, other):
-    import_by_both_rules(**attributes)
-    hpcdist(f"{TRAIN} --data {trained}.h5")
-    advice = f"--reading-rules {trained}"
-    is_surely_wrong = trained == 4 and "scale_factor" in attributes
-    assert advice in hpcdist(f"evaluate run --data {other}.h5", code=int(is_surely_wrong))
-    Path(f"{other}.h5").replace(f"{trained}.h5")
-    assert advice in hpcdist("train --resume auto --epochs 2", code=1)
-    assert advice in hpcdist("evaluate run", code=1)
-
-
-def test_other_rules_do_not_matter_if_nothing_is_decoded():
-    import_by_both_rules(_FillValue=-999)
-    hpcdist("data import d.nc -o other.h5 --seed 2")
-    hpcdist(f"{TRAIN} --data 3.h5")
-    assert "warning" not in hpcdist("evaluate run --data other.h5")
 
 
 def write_netcdf(name, **variables):
@@ -132,7 +117,7 @@ def test_the_stored_scaling_shows_whether_training_was_packed(offset):
     stored = np.random.default_rng(0).integers(-2000, 2000, (60, 3), np.int16)
     for name, values in {"packed": stored, "plain": stored / 1024 + offset}.items():
         write_netcdf(f"{name}.nc", temp=values, rain=values[:, 0])
-        hpcdist(f"data import {name}.nc -o {name}.h5 --task regression --reading-rules 3")
+        hpcdist(f"data import {name}.nc -o {name}.h5 --task regression")
     with h5py.File("packed.nc", "a") as file:
         for name in ("temp", "rain"):
             file[name].attrs.update(scale_factor=1 / 1024, add_offset=offset)

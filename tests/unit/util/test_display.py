@@ -24,7 +24,6 @@ class Stream(io.StringIO):
 @pytest.mark.parametrize(
     ("rank", "terminal", "behind", "shown"),
     [
-        (0, True, "0", "\r\x1b[K[1/9] 8 B, 0 s so far\r\x1b[K"),
         (0, False, "1", "[1/9] 8 B, 0 s so far\n"),
         (0, False, "0", ""),
         (1, True, "1", ""),
@@ -37,6 +36,19 @@ def test_only_rank_0_prints_at_once_and_only_to_a_terminal(rank, terminal, behin
     with Progress(rank, 9 * [1.0]) as progress:
         progress.show(0, "8 B")
     assert sys.stderr.getvalue() == shown
+
+
+def test_a_terminal_has_one_line_which_is_erased_and_leaves_stdout_alone(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "stderr", Stream(terminal=True))
+    monkeypatch.setattr("hpcdist.util.display.monotonic", lambda: 5.0)
+    monkeypatch.setenv("TERM", "xterm")
+    with Progress(0, 9 * [1.0]) as progress:
+        progress.show(0, "[red] 8 B")
+        print("a result")
+        progress.show(1, "16 B")
+        assert "[1/9] [red] 8 B, 0 s so far\r\x1b[2K[2/9] 16 B, 0 s so far" in sys.stderr.getvalue()
+    assert sys.stderr.getvalue().endswith("\x1b[2K")
+    assert capsys.readouterr().out == "a result\n"
 
 
 def test_a_file_gets_periodic_lines_with_the_remaining_time(monkeypatch):
@@ -56,7 +68,8 @@ def test_a_file_gets_periodic_lines_with_the_remaining_time(monkeypatch):
 def estimates(monkeypatch, weights, durations):
     """Return (announced seconds, whether they are open-ended, true seconds) from the third point on."""
     now = 0.0
-    monkeypatch.setattr(sys, "stderr", Stream(terminal=True))
+    monkeypatch.setattr(sys, "stderr", Stream(terminal=False))
+    monkeypatch.setenv(TERMINAL, "1")
     monkeypatch.setattr("hpcdist.util.display.monotonic", lambda: now)
     with Progress(0, weights) as progress:
         for number, duration in enumerate(durations):

@@ -51,7 +51,7 @@ class DeviceRun(Bound):
         self._tag = tag
         self._device = device
         self._op = op
-        self._dtype = device.dtype_of(regions[BUFFER])
+        self._dtype = regions[BUFFER].dtype
         self._integers = np.dtype(f"i{min(self._dtype.itemsize, 4)}")
         self._streams = shared_streams(device)
         self._regions = [*regions]

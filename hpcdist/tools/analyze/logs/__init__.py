@@ -12,7 +12,7 @@ from hpcdist.sweep.record import grouped
 from hpcdist.tools.analyze.logs import mpi_benchmarks, nccl_tests, sweeps
 from hpcdist.tools.analyze.logs.curve import Curve, Line, Point
 from hpcdist.tools.analyze.logs.failures import with_failures
-from hpcdist.util.text_files import TextFileError, parse_json, printable, read_text
+from hpcdist.util.text_files import NOT_TEXT, SAVE_AS_UTF_8, TextFileError, parse_json, printable, read_text
 
 LONGEST_LINE = 2000  # characters; longer lines are not part of a table
 _JSON = re.compile(r'\s*\{\s*["}]')
@@ -48,14 +48,27 @@ def read(path: Path) -> list[Curve]:
         curve.points = [Point(size, median(point.seconds for point in sizes[size])) for size in sorted(sizes)]
         curve.cycles = {size: [point.seconds for point in each] for size, each in sizes.items() if len(each) > 1}
     unread = [curve.line for curve in curves if curve.end and not (curve.points or curve.failed or curve.wrong)]
+    undecoded = _undecoded_lines(text)
     if not (curves := [curve for curve in curves if curve.points or curve.failed or curve.wrong]):
         raise TextFileError(
             f"{where}: found no table of sizes and times; expected the output of nccl-tests, OSU, IMB or hpcdist sweep"
-            " (its log or its JSON)"
+            " (its log or its JSON)" + "".join(f"; {note}" for note in undecoded)
         )
     if unread:
         curves[-1].notes.append(f"the run at line {unread[0]} finished, but has no row with a measurement")
+    curves[-1].notes += undecoded
     return curves
+
+
+def _undecoded_lines(text: str) -> list[str]:
+    """Return a note if bytes that are not text may have hidden a measurement."""
+    if NOT_TEXT not in text:
+        return []
+    lines = [number for number, line in enumerate(text.split("\n"), 1) if NOT_TEXT in line and re.search(r"\d", line)]
+    if not lines:
+        return []
+    where = f"line {lines[0]} has" if len(lines) == 1 else f"{len(lines)} lines from line {lines[0]} on have"
+    return [f"{where} bytes that are not text, so measurements may be missing; {SAVE_AS_UTF_8}"]
 
 
 def is_sweep_json(path: Path) -> bool:

@@ -95,6 +95,7 @@ def test_format_1_is_read_as_allreduce_rules_and_written_as_format_2(tmp_path):
     ("number", "collective", "algorithm", "message"),
     [
         (1, "allreduce", "mpi", "need hpcdist_selection 2"),
+        (1, "allreduce", "racks", "If you mean an algorithm of your own, give it another name"),
         (1, "bcast", "ring", "need hpcdist_selection 2"),
         (2, "scan", "ring", "collective: expected one of allreduce"),
         (2, "gather", "ring", "gather on 3 ranks has no algorithm 'ring'; choose from direct"),

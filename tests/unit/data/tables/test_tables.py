@@ -82,8 +82,7 @@ READABLE = {
     "CRLF and Ctrl-Z": table().replace("\n", "\r\n") + "\x1a",
     "UTF-8 mark": table().encode("utf-8-sig"),
     "UTF-16": table().encode("utf-16"),
-    "UTF-16 without mark": table().encode("utf-16-be"),
-    "Windows-1252": table("Länge,Höhe,label").encode("cp1252"),
+    "UTF-16, big-endian": ("\ufeff" + table()).encode("utf-16-be"),
     "gzip": gzip.compress(table().encode()),
 }
 
@@ -140,9 +139,20 @@ def test_refusals_name_the_place_and_the_fix(read, text, message):
         read(text)
 
 
+@pytest.mark.parametrize(
+    ("encoding", "name"),
+    [("cp1250", "Łódź"), ("cp1252", "€uro"), ("latin-1", "a\x80é"), ("utf-16-be", "Łódź"), ("shift_jis", "東京")],
+)
+def test_another_encoding_is_refused_unless_it_is_named(read, encoding, name):
+    content = f"a;label\n1;A\n2;{name}\n".encode(encoding)
+    with pytest.raises(ValueError, match=r"line [13]: this is not UTF-8 text; .*--encoding"):
+        read(content)
+    assert read(content, encoding=encoding)[2].names == ["A", name]
+
+
 def test_what_follows_the_detected_rows_is_not_read_by_guess(read, monkeypatch):
     monkeypatch.setattr(dialects, "SAMPLE_LINES", 5)
-    monkeypatch.setattr(dialects.text_files, "SNIFFED", 30)
+    monkeypatch.setattr(dialects.text_files, "CHUNK", 30)
     start = "7;2;0\n3;4;1\n" * 5
     with pytest.raises(ValueError, match=r"line 11: '1,500' in column 0: .*--decimal"):
         read(start + "1,500;2;0\n")
@@ -229,7 +239,7 @@ def random_table(seed):
     quoting = pick.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
     writer = csv.writer(text, delimiter=separator, lineterminator=end, quoting=quoting)
     writer.writerows(list(zip(*columns, strict=True))[not header :])
-    raw = (text.getvalue() + end * pick.randint(0, 2)).encode(pick.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"]))
+    raw = (text.getvalue() + end * pick.randint(0, 2)).encode(pick.choice(["utf-8", "utf-8-sig", "utf-16"]))
     return gzip.compress(raw) if pick.random() < 0.2 else raw, x.astype(np.float32), y.tolist()
 
 

@@ -59,6 +59,22 @@ def test_the_way_of_saving_does_not_matter(read, saved):
     assert facts(read(saved(nccl_log()))[0]) == facts(read(nccl_log())[0])
 
 
+@pytest.mark.parametrize("damage", [b"\0\0\0", b"\xe9"])
+def test_bytes_within_a_number_give_no_wrong_measurement(read, damage):
+    (whole,) = read(nccl_log())
+    size = str(SIZES[-1]).encode()
+    before, _, after = nccl_log().encode().rpartition(size)
+    (curve,) = read(before + size[:2] + damage + size[4:] + after)
+    assert curve.points == whole.points[:-1]
+    assert "has bytes that are not text" in curve.notes[-1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-32"])
+def test_a_log_in_an_unknown_encoding_is_refused_with_the_cause(read, encoding):
+    with pytest.raises(ValueError, match=r"from line \d on have bytes that are not text, .* as UTF-8"):
+        read(nccl_log().encode(encoding))
+
+
 @pytest.mark.parametrize("ranks", [2, 4, 64])
 @pytest.mark.parametrize(
     ("program", "collective"),

@@ -15,12 +15,20 @@ from hpcdist.util.host.mounts import Mount
 EXT4 = Mount("ext4", "/")
 
 
-TABLE = r"""22 1 0:1 / / rw - ext4 /dev/vda rw
-30 22 0:9 / /scratch rw - lustre mds@tcp:/scratch rw,localflock,lazystatfs
-31 22 0:9 / /home rw - nfs4 server:/home rw,vers=4.2,local_lock=none
-32 22 0:9 / /my\040disk rw - xfs /dev/sdb rw
-33 22 0:9 / /scratch rw - lustre mds@tcp:/scratch rw,flock
+TABLE = r"""/dev/vda / ext4 rw 0 0
+mds@tcp:/scratch /scratch lustre rw,localflock,lazystatfs 0 0
+server:/home /home nfs4 rw,vers=4.2,local_lock=none 0 0
+/dev/sdb /my\040disk xfs rw 0 0
+mds@tcp:/scratch /scratch lustre rw,flock 0 0
+nas:/home /données\040数据 nfs4 rw 0 0
 """
+
+
+@pytest.fixture
+def mounted(tmp_path, monkeypatch):
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/mounts").write_text(TABLE)
+    monkeypatch.setattr("psutil.PROCFS_PATH", str(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -32,13 +40,12 @@ TABLE = r"""22 1 0:1 / / rw - ext4 /dev/vda rw
         ("/my disk/x", "xfs at /my disk"),
     ],
 )
-def test_the_mount_of_a_path_is_the_innermost(path, expected):
-    assert str(mounts.mount_of(Path(path), TABLE)) == expected
+def test_the_mount_of_a_path_is_the_innermost(mounted, path, expected):
+    assert str(mounts.mount_of(Path(path))) == expected
 
 
-def test_a_mount_point_may_have_any_letters():
-    table = r"40 9 0:41 / /données\040数据 rw - nfs4 nas:/home rw"
-    assert mounts.mount_of(Path("/données 数据/run"), table).kind == "nfs4"
+def test_a_mount_point_may_have_any_letters(mounted):
+    assert mounts.mount_of(Path("/données 数据/run")).kind == "nfs4"
 
 
 def test_the_mount_of_proc_is_proc():

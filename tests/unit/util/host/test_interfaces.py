@@ -27,10 +27,12 @@ def test_servers_are_parsed_from_mount_sources(source, server):
     assert interfaces.server_of(source) == server
 
 
-def test_the_server_of_a_path_is_found(tmp_path):
-    table = f"9 1 0:9 / / rw - ext4 /dev/sda1 rw\n40 9 0:41 / {tmp_path} rw - nfs4 10.0.0.9:/home rw,flock"
-    assert mount_of(tmp_path / "run", table).server == "10.0.0.9"
-    assert mount_of(tmp_path.parent, table).server == ""
+def test_the_server_of_a_path_is_found(tmp_path, monkeypatch):
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\n10.0.0.9:/home {tmp_path} nfs4 rw,flock 0 0\n")
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
+    assert mount_of(tmp_path / "run").server == "10.0.0.9"
+    assert mount_of(tmp_path.parent).server == ""
 
 
 def test_routes_to_a_server_are_found():

@@ -1,4 +1,4 @@
-"""The functions of the removed module `hpcdist.kernels.sgd`. New code should use `hpcdist.optim.sgd.Momentum`."""
+"""Momentum SGD in plain NumPy, and the same step with the CUDA kernels of `TiledUpdate`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, Device, addresses
+from hpcdist.kernels.device import CUDA, Device
 from hpcdist.kernels.segments import Segments, tiles_of
 from hpcdist.kernels.update import UNSCALED, Coefficients, Rule, Scales, TiledUpdate
-
-KERNELS: tuple[str, ...] = ()
 
 
 def updated(
@@ -51,22 +49,13 @@ def update(
     on: Device = CUDA,
 ) -> None:
     """Apply one step in place to float32 device arrays, with a learning rate and a weight decay for each layer."""
-    whole, segment_count = segments.count, len(segments.sizes)
-    names = ("parameters", "velocity", "gradient", "rates", "decays")
-    addresses(
-        on,
-        {"parameters": parameters, "velocity": velocity},
-        {"gradient": gradient, "rates": rates, "decays": decays},
-        counts=dict(zip(names, (whole, whole, whole, segment_count, segment_count), strict=True)),
-        types=dict.fromkeys(names, "float32"),
-    )
     by_layer = zip(rates.tolist(), decays.tolist(), strict=True)
     steps = [Coefficients(Rule.MOMENTUM, rate, decay, momentum) for rate, decay in by_layer]
-    if whole:
+    if segments.count:
         kernels_of(parameters, velocity, segments, on).update(gradient, scales, np.array(steps))
 
 
 def kernels_of(parameters: Any, velocity: Any, segments: Segments, on: Device) -> TiledUpdate:
-    """Return today's kernels for these arrays."""
+    """Return the kernels for these arrays."""
     table, _, _ = tiles_of(segments.sizes)
     return TiledUpdate(np.column_stack([table, table[:, 0]]), parameters, [velocity], on=on)

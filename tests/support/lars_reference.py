@@ -1,4 +1,4 @@
-"""The functions of the removed module `hpcdist.kernels.lars`. New code should use `hpcdist.optim.sgd.LARS`."""
+"""LARS in plain NumPy, and the same step with the CUDA kernels of `TiledUpdate`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from numpy.typing import NDArray
 from hpcdist.kernels.device import CUDA, THREADS, Device
 from hpcdist.kernels.segments import Segments, tiles_of
 from hpcdist.kernels.update import UNSCALED, Coefficients, Rule, Scales
-from support.old_sgd import kernels_of
-
-KERNELS: tuple[str, ...] = ()
+from support.sgd_reference import kernels_of
 
 
 def ordered_sum(numbers: NDArray[np.float64]) -> np.float64:
@@ -83,17 +81,10 @@ def update(
     trust: float,
     momentum: float,
     decay: float,
-    plain: Any = None,
-    norms: Any = None,
-    ratios: Any = None,
     scales: Scales = UNSCALED,
     on: Device = CUDA,
 ) -> None:
-    """Apply one step in place to float32 device arrays.
-
-    `plain` marks the layers without a trust ratio and weight decay, `norms` replaces the norms of the gradient, and
-    `ratios` receives the trust ratios.
-    """
+    """Apply one step in place to float32 device arrays."""
     if segments.count == 0:
         return
     kernels = kernels_of(parameters, velocity, segments, on)
@@ -102,12 +93,8 @@ def update(
         kernels.sum_squares(values, factors)
         return np.sqrt(np.bincount(kernels.layers, kernels.squares.tolist(), len(segments.sizes)))
 
-    gradient_norms = norms_of(gradient, scales) if norms is None else norms
+    gradient_norms = norms_of(gradient, scales)
     pairs = zip(norms_of(parameters, UNSCALED).tolist(), gradient_norms.tolist(), strict=True)
     local = [trust * w / (g + decay * w) if w > 0 and g > 0 else 1.0 for w, g in pairs]
-    if ratios is not None:
-        ratios[...] = on.put(np.array(local, np.float32))
     steps = np.array([Coefficients(Rule.LARS, rate * ratio, decay, momentum) for ratio in local])
-    if plain is not None:
-        steps[plain.tolist()] = Coefficients(Rule.LARS, rate, 0.0, momentum)
     kernels.update(gradient, scales, steps)

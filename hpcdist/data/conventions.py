@@ -1,0 +1,36 @@
+"""The conventions: exceptions to the usual reading of a source, which a model needs if its training data had them.
+
+No flag sets one. `hpcdist.data.migration` finds them for stored files, and a run records them in its checkpoints.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hpcdist.util.formats import refuse_newer
+
+KEY = "conventions"  # under which a checkpoint's description of its data and an imported file list them
+LATE_YEARS = "late_years"  # the two-digit years 30 to 68 are after 2000
+UNDERSCORES = "underscores"  # 1_10 is the number 110
+TOTALS_AS_SAMPLES = "totals_as_samples"  # a row of the training table that starts with a word such as Total is a sample
+UNKNOWN_SPLIT = "unknown_split"  # the training table cannot be recognised, so every table is split before an evaluation
+RAW_VALUES = "raw_values"  # NetCDF's packed and missing values are used as they are stored
+
+# The format number of these descriptions, and its key in them and in the JSON of a table's encoding.
+FORMAT = 4
+FORMAT_KEY = "reading_rules"
+ENCODING_FORMAT_KEY = "rules"
+
+# Phrases by which the stored notes of an import record how it has read an HDF5 source. They never change.
+FROM_HDF5 = "(--samples, --label)"
+MARKED = "_FillValue, missing_value or the valid range"
+UNPACKED = "with its scale_factor and add_offset"
+LEFT_PACKED = "without its scale_factor and add_offset"
+UNSIGNED = "according to _Unsigned"
+
+
+def check_format(number: Any, where: str) -> None:
+    """Raise `ValueError` unless `number`, which is stored in `where`, is a format number that can be read."""
+    if not isinstance(number, int) or number < 1:
+        raise ValueError(f"{where} has the format {number!r}, but formats are numbered from 1")
+    refuse_newer(number, FORMAT, where)
