@@ -1,4 +1,4 @@
-"""Give the data of an earlier release's runs and imports today's description, with the meaning that they had then.
+"""Give the data of an earlier release's runs today's description, with the meaning that they had then.
 
 Releases up to 0.11.0 read sources by numbered rules, and recorded the number from 0.6.0 on. Where today's reading
 would give other values, the number becomes `hpcdist.data.conventions`. The stored files stay as they are.
@@ -6,7 +6,7 @@ would give other values, the number becomes `hpcdist.data.conventions`. The stor
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,21 +19,22 @@ from hpcdist.data.conventions import (
     ENCODING_FORMAT_KEY,
     FORMAT,
     FORMAT_KEY,
-    FROM_HDF5,
-    LATE_YEARS,
-    RAW_VALUES,
     TOTALS_AS_SAMPLES,
-    UNDERSCORES,
-    UNKNOWN_SPLIT,
+)
+from hpcdist.data.dataset import Dataset, is_foreign_hdf5, needs_import
+from hpcdist.data.import_migration import (
+    BEFORE_0_4,
+    BEFORE_SPREADSHEETS,
+    RELEASE_0_4,
+    RELEASE_0_5,
+    conventions_of_rules,
 )
 from hpcdist.data.sample_source import SPLITS
+from hpcdist.util.paths import GivenPath
 
 if TYPE_CHECKING:
-    from hpcdist.data.dataset import Dataset
     from hpcdist.data.tables.table_options import TableOptions
 
-BEFORE_0_4, RELEASE_0_4, RELEASE_0_5 = 1, 2, 3
-BEFORE_SPREADSHEETS = LATE_YEARS, UNDERSCORES
 FORMER_RULES = "former_rules"  # the number that a migrated description had; later checkpoints do not repeat it
 GUESSED_ENCODING = "cp1252"  # releases up to 0.11.0 took it for a table that was not Unicode, without recording that
 
@@ -60,29 +61,9 @@ def current_description(stored: Mapping[str, Any], settings: Mapping[str, Any]) 
     # 0.5.0 began to import HDF5 files, but its runs do not show whether their file is such an import.
     may_be_import = number == RELEASE_0_5 and Path(trained["path"]) == Path(settings["data"])
     is_from_hdf5 = not encoding and ("datasets" in trained or may_be_import)
-    trained[conventions.KEY] = [*_conventions_of(number, is_from_hdf5)]
+    trained[conventions.KEY] = [*conventions_of_rules(number, is_from_hdf5)]
     trained[FORMER_RULES] = number
     return trained
-
-
-def conventions_of_import(number: Any, notes: Sequence[str], where: str) -> tuple[str, ...]:
-    """Return the conventions that follow from the format `number` of a data set file, 0 if it has none, and its notes.
-
-    Raises:
-        ValueError: The file is from a newer release.
-    """
-    number = number or RELEASE_0_5
-    conventions.check_format(number, f"the import {where}")
-    return () if number == FORMAT else _conventions_of(number, any(FROM_HDF5 in note for note in notes))
-
-
-def _conventions_of(number: int, is_from_hdf5: bool) -> tuple[str, ...]:
-    found: list[str] = [RAW_VALUES] if is_from_hdf5 else []
-    if number <= RELEASE_0_4:
-        found += BEFORE_SPREADSHEETS
-    if number == BEFORE_0_4:
-        found.append(UNKNOWN_SPLIT)
-    return tuple(found)
 
 
 def possible_readings(trained: Mapping[str, Any], options: TableOptions) -> Iterator[TableOptions]:
@@ -100,9 +81,6 @@ def possible_readings(trained: Mapping[str, Any], options: TableOptions) -> Iter
 
 def why_digest_may_differ(metadata: Mapping[str, Any], name: str) -> str:
     """Return a sentence to append to a message if the run's unchanged source `name` may give other samples now."""
-    from hpcdist.data.dataset import is_foreign_hdf5, needs_import
-    from hpcdist.util.paths import GivenPath
-
     if FORMER_RULES not in metadata["data"]:
         return ""
     if not (needs_import(GivenPath(name)) or is_foreign_hdf5(GivenPath(name))):

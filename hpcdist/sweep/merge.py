@@ -16,8 +16,8 @@ from hpcdist.collectives.tuning.table import Rule, Selection
 from hpcdist.simulate import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
+from hpcdist.sweep.reader import INVALID_FILE, read_json
 from hpcdist.sweep.record import (
-    INVALID_FILE,
     VERSION,
     Record,
     gpus_of,
@@ -25,7 +25,6 @@ from hpcdist.sweep.record import (
     on_default_route,
     point,
     point_as_run,
-    read_json,
     write_csv,
 )
 from hpcdist.util import atomic_files, typed_json

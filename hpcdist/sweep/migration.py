@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcdist.device.paths import PEER
 from hpcdist.sweep.headers import check_header
-
-if TYPE_CHECKING:
-    from hpcdist.sweep.record import Record
+from hpcdist.sweep.record import Record, is_schedule
 
 
 def upgraded(document: dict[str, Any], records: list[Record], where: str) -> tuple[dict[str, Any], list[Record]]:
@@ -42,8 +40,6 @@ def _likely_owner(sweeps: list[dict[str, Any]], record: Record) -> int:
 
 def _with_default_marked(sweep: dict[str, Any], record: Record) -> Record:
     """Set `is_default_segment` from the options of the record's sweep."""
-    from hpcdist.sweep.record import is_schedule  # that module imports this one
-
     if sweep.get("config", {}).get("segment_bytes") != []:
         return record
     return replace(record, is_default_segment=bool(record.segment_nbytes) and is_schedule(record.algorithm))

@@ -13,9 +13,10 @@ from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.simulate import cost
-from hpcdist.sweep import inputs, measure, model, paths, record, slow_links
+from hpcdist.sweep import inputs, measure, model, paths, slow_links
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.measure import Bench, Point
+from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.timing import SamplingBudget
@@ -104,7 +105,7 @@ def test_one_sweep_tunes_every_collective(form, folder, capsys, monkeypatch):
     assert Sweep(WORLD, asked).run() == 0
     if WORLD.rank == 0:
         assert [rule.collective for rule in Selection.load(files["tune"]).rules] == names
-        _, records = record.read_json(files["json"])
+        _, records = read_json(files["json"])
         assert {each.algorithm for each in records if each.check_us} == {COLLECTIVES[name].library for name in names}
         (folder / "s.txt").write_text(capsys.readouterr().out)
         for file in ("s.txt", "s.json"):

@@ -19,6 +19,7 @@ from hpcdist.mpi.cvars import Control
 from hpcdist.sweep import inputs, limits, record
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.interrupt import Interrupt
+from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.util.sampling import digits
@@ -82,7 +83,7 @@ def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
 def test_repeated_sweep_reports_the_spread_between_runs(form, folder, capsys):
     Sweep(WORLD, options(repeat=3, max_bytes=8, format=form, json=folder / "s.json")).run()
     WORLD.Barrier()
-    _, records = record.read_json(folder / "s.json")
+    _, records = read_json(folder / "s.json")
     assert len(records) == 3 * 2
     assert {(each.runs, each.samples) for each in records} == {(3, 9)}
     assert all(each.run_us_min <= each.time_us_p50 <= each.run_us_max for each in records)
@@ -98,7 +99,7 @@ def test_case_predicted_to_be_too_slow_is_skipped_with_a_note(folder, monkeypatc
     monkeypatch.setattr(limits, "extrapolate_seconds", foretold)
     Sweep(WORLD, options(repeat=2, max_bytes=32, json=folder / "s.json")).run()
     WORLD.Barrier()
-    head, records = record.read_json(folder / "s.json")
+    head, records = read_json(folder / "s.json")
     sizes = {name: {each.nbytes for each in records if each.algorithm == name} for name in ("ring", LIBRARY)}
     assert sizes == {"ring": {8}, LIBRARY: {8, 32}}
     (note,) = head["left_out"]

@@ -4,7 +4,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from hpcdist.sweep.record import LIBRARY, compared, grouped, of_library, ranked, read_json
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import LIBRARY, compared, grouped, of_library, ranked
 from hpcdist.util.sizes import format_bytes
 from soak.on_hosts import hosts, hpcdist, libraries, write_report
 

@@ -12,7 +12,8 @@ from sweep_records import pair, record
 from hpcdist.cli.main import main
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning.table import Selection
-from hpcdist.sweep.record import Report, read_json, write_json
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import Report, write_json
 
 NOON = datetime.fromisoformat("2026-01-02T12:00:00+00:00")
 

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 from sweep_records import pair, record
 
-from hpcdist.sweep.record import Record, Report, bandwidths, read_json, statistics, write_csv, write_json
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import Record, Report, bandwidths, statistics, write_csv, write_json
 
 
 def test_bandwidths_are_decimal_and_by_nccl_tests_definition():

@@ -15,8 +15,9 @@ from hpcdist.device.kinds import KINDS, by_name
 from hpcdist.train.command import choose_device
 from hpcdist.train.output.log import History, Log, Row, last_row, read
 from hpcdist.train.resuming.survey import missing_settings
+from hpcdist.train.settings import config_file
 from hpcdist.train.settings.config import Config, ConfigError
-from hpcdist.train.settings.config_file import parse, read
+from hpcdist.train.settings.config_file import parse
 from hpcdist.train.settings.options import options
 
 
@@ -40,7 +41,7 @@ def test_bytes_that_are_no_text_are_refused() -> None:
 def test_a_bad_file_is_named(tmp_path: Path, raw: bytes, why: str) -> None:
     (tmp_path / "here.toml").write_bytes(raw)
     with pytest.raises(ConfigError, match=f"here.toml.*{why}"):
-        read(tmp_path / "here.toml")
+        config_file.read(tmp_path / "here.toml")
 
 
 def test_toml_may_write_a_flag_s_name_and_an_integer_for_a_number() -> None:

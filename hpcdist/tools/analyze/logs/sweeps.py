@@ -10,7 +10,8 @@ from typing import Any
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, OF_NCCL, OUT_OF_PLACE
-from hpcdist.sweep.record import from_json, grouped, is_schedule
+from hpcdist.sweep.reader import from_json
+from hpcdist.sweep.record import grouped, is_schedule
 from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
 from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
 from hpcdist.util.sizes import parse_bytes

@@ -10,7 +10,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from hpcdist.collectives.tuning.table import Selection
-from hpcdist.sweep.record import Record, grouped, read_json
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.tune import MARGIN, Case, times_of
 from hpcdist.tools.bench.allreduce.record import TuningAccuracy
 from hpcdist.tools.bench.harness.launch import Place

@@ -9,7 +9,8 @@ from benchmark_logs import IMB, OSU, SIZES, nccl_log
 from click.testing import CliRunner
 
 from hpcdist.sweep import report
-from hpcdist.sweep.record import Report, read_json
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import Report
 from hpcdist.tools.analyze.command import analyze
 from hpcdist.tools.planner.commands.simulate import simulate
 
