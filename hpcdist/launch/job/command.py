@@ -29,7 +29,21 @@ ROLES = ("survey", "check", "rank", "attempt", "plan", "judge")
 SETTINGS = ("LAUNCH", "OUT", "IDLE_STARTS")
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
+class _JobCommand(click.Command):
+    """Says where a wrong option may come from. It is read in a job's log, and a script has usually passed it."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except (click.NoSuchOption, click.BadParameter) as error:
+            raise click.UsageError(
+                f"{error.format_message()} If your job script passes this, replace the script with a copy of this "
+                "release's jobscripts/job.sbatch, and submit it as `sbatch job.sbatch PROGRAM ARGUMENTS`.",
+                ctx,
+            ) from None
+
+
+@click.command(cls=_JobCommand, context_settings={"allow_interspersed_args": False})
 @click.option("--requeue", is_flag=True, help="Requeue the job if it stops with a checkpoint or loses a node.")
 @click.option("--name", help="The output folder, unless OUT or the trainer's --out names one. Default: job-JOBID.")
 @click.option(

@@ -281,3 +281,11 @@ def test_a_script_that_leaves_gpus_idle_warns():
     assert "warning: 3 of 4 GPUs are idle" in output
     assert "trains on CPUs by default" in output
     assert "cuda" not in output.splitlines()[-1]
+
+
+@pytest.mark.parametrize("options", [["--only-launch"], ["--as-given"], ["--devices", "first"]], ids=" ".join)
+def test_an_unknown_option_is_traced_to_the_job_script(options):
+    result = CliRunner().invoke(job, [*options, "--", "python", "mine.py"])
+    assert result.exit_code == 2
+    assert options[-1] in result.output
+    assert "replace the script with a copy of this release's jobscripts/job.sbatch" in result.output
