@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for, element
 from hpcdist.kernels.reduce import DTYPES
-from hpcdist.kernels.reduce import average as _average
 
 FLOATS = tuple(name for name, dtype in DTYPES.items() if dtype.kind != "i")
 INTEGERS = tuple(name for name in DTYPES if name not in FLOATS)
@@ -27,19 +26,6 @@ WIDENED_DTYPES = (
     "int64",
 )  # dtypes that are summed in a wider accumulator for an average
 PAIRS = tuple((of, to) for of in FLOATS for to in FLOATS)
-
-KERNELS = (
-    *(f"average_{of}_{to}" for of, to in PAIRS),
-    *(f"{operation}_{name}" for name in INTEGERS for operation in ("split", "join")),
-)
-
-
-def averaged(total: NDArray, size: int, dtype: np.dtype) -> NDArray:
-    """Return `total / size` as `dtype`. This is the NumPy reference for the `average` kernel."""
-    wide = total.astype(np.float32) if total.dtype.itemsize == 2 else total.copy()
-    with np.errstate(all="ignore"):
-        _average(wide, size)
-        return (wide.astype(np.float32) if dtype.itemsize == 2 else wide).astype(dtype)
 
 
 def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:

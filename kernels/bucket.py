@@ -7,23 +7,9 @@ from itertools import pairwise
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses, element
 from hpcdist.kernels.segments import Segments
-
-KERNELS = tuple(f"{direction}_{nbytes}" for direction in ("pack", "unpack") for nbytes in (1, 2, 4, 8))
-
-
-def packed(tensors: Sequence[NDArray]) -> NDArray:
-    """Flatten and concatenate the tensors. This is the NumPy reference for `Bucket.pack`."""
-    return np.concatenate([tensor.reshape(-1) for tensor in tensors])
-
-
-def unpacked(flat: NDArray, shapes: Sequence[tuple[int, ...]]) -> list[NDArray]:
-    """Split a flat buffer into tensors of the given shapes. This is the NumPy reference for `Bucket.unpack`."""
-    ends = np.cumsum([int(np.prod(shape)) for shape in shapes])
-    return [part.reshape(shape) for part, shape in zip(np.split(flat, ends[:-1]), shapes, strict=True)]
 
 
 class Bucket:

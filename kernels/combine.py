@@ -11,64 +11,16 @@ the left one, while NumPy does so only in most cases.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial, reduce
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for, element
-from hpcdist.kernels.reduce import BITWISE, DTYPES, HALF_FLOATS, HOST_DTYPES, binary, ops_for
+from hpcdist.kernels.device import CUDA, Count, Device, blocks_for
+from hpcdist.kernels.reduce import BITWISE, HOST_DTYPES, ops_for
 
 OPS = ("sum", "prod", "max", "min")
-FLOATS = ("float64", "float32", "float16", "bfloat16")
 MOST = 64  # maximum number of sources, and of targets, per launch; must match operators.cuh
-
-# Those that the source defines when it is compiled as a whole. Any other dtype and operator is compiled on request.
-KERNELS = tuple(f"{op}_{form}_{dtype}" for dtype in DTYPES for op in OPS for form in ("two", "rows"))
-KERNELS += tuple(f"avg_{form}_{dtype}" for dtype in FLOATS for form in ("two", "rows"))
-
-
-def combined(op: str, sources: Sequence[NDArray]) -> NDArray:
-    """Return the element-wise reduction of `sources`. This is the NumPy reference for the `combine` kernels."""
-    first = sources[0]
-    wide = np.float32 if first.dtype in HALF_FLOATS and op in ("sum", "prod") else first.dtype
-    with np.errstate(all="ignore"):
-        result = reduce(partial(_pair, op), [source.astype(wide) for source in sources])
-        return result.astype(first.dtype)
-
-
-def _pair(op: str, left: NDArray, right: NDArray) -> NDArray:
-    result = binary(op)(left, right)
-    both = np.isnan(left) & np.isnan(right)
-    result[both] = binary(op)(left[both], np.ones_like(left[both]))
-    return result
-
-
-def combine(op: str, out: Any, sources: Sequence[Any], *, on: Device = CUDA) -> None:
-    """Launch a kernel that reduces `sources` element-wise, in order, into `out`.
-
-    Memory traffic: (k + 1) * itemsize bytes per element for k sources.
-
-    Args:
-        op: "sum", "prod", "max" or "min".
-        out: Device array [n] for the result. May be one of the sources.
-        sources: 1 to 64 device arrays [n] with the dtype of `out`.
-        on: Device that runs the kernel.
-
-    Raises:
-        TypeError: If an array is not in device memory, or the dtypes differ.
-        ValueError: If the operation, dtype or number of sources is unsupported, the lengths differ, or `out`
-            partially overlaps a source.
-    """
-    _check_array_counts(1, len(sources))
-    kind = element(out)
-    _check_kernel(op, kind)
-    inputs = {f"sources[{row}]": source for row, source in enumerate(sources)}
-    names = ["out", *inputs]
-    counts = dict.fromkeys(names, out.size)
-    at = addresses(on, {"out": out}, inputs, counts=counts, types=dict.fromkeys(names, kind), in_place=True)
-    combine_at(op, kind, [int(at["out"])], [int(at[name]) for name in inputs], out.size, on=on)
 
 
 def combine_at(

@@ -1,9 +1,8 @@
 """Lazy compilation, argument validation and launching of the CUDA kernels in this package.
 
-Each source file `x.cu` has a module `x.py` with two functions per kernel: a launcher that takes device arrays, such as
-`combine`, and a bitwise-identical NumPy reference, such as `combined`. Launchers are asynchronous and use CuPy's
-current device and stream. The "memory traffic" in a launcher's docstring, divided by the memory bandwidth, is a lower
-bound on its run time.
+Each source file `x.cu` has a module `x.py` with a launcher for each kernel, which takes device arrays. Launchers are
+asynchronous and use CuPy's current device and stream. The "memory traffic" in a launcher's docstring, divided by the
+memory bandwidth, is a lower bound on its run time.
 
 The launchers read a uint16 array as bfloat16, which CuPy lacked before version 14.
 """
@@ -27,7 +26,6 @@ from hpcdist._version import require
 from hpcdist.util.caches import CUPY_CACHE, cupy_cache
 
 FOLDER = Path(__file__).resolve().parent
-SOURCES = ("average", "bucket", "combine", "digits", "sparse", "unscale", "update")  # for one GPU
 ONE_AT_A_TIME = ("allreduce", "average", "combine", "update")  # so large that each kernel is compiled separately
 
 _COMPILING = Lock()  # NVRTC fails if several threads use it for the first time at once

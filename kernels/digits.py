@@ -14,12 +14,6 @@ from numpy.typing import NDArray
 from hpcdist.kernels.device import CUDA, Device, blocks_for
 
 WARP = 32
-KERNELS = (
-    "level_scales",
-    "sign_means",
-    "column_means",
-    *(f"{direction}_{codes}" for direction in ("pack", "unpack") for codes in ("levels", "signs", "votes", "bits")),
-)
 
 
 class Digits:

@@ -13,7 +13,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpcdist.kernels.device import CUDA, Device, addresses, blocks_for
 
@@ -23,41 +22,6 @@ SPAN = 4096  # elements per block in the selection kernels; must match sparse.cu
 MAX_ELEMENTS = 2**31 - 1  # limit imposed by int32 indices
 
 SEARCH = np.dtype([("threshold", np.uint32), ("wanted", np.int64)], align=True)
-
-KERNELS = ("count_digits", "pick_digit", "count_selected", "scan_counts", "write_selected", "scatter_add")
-
-
-def _magnitudes(x: NDArray[np.float32]) -> NDArray[np.uint32]:
-    return x.view(np.uint32) & np.uint32(0x7FFFFFFF)
-
-
-def threshold_of(x: NDArray[np.float32], k: int, passes: int = 1) -> int:
-    """Return the top-k threshold that the CUDA kernels find, as float32 bits. This is their NumPy reference.
-
-    The threshold is the k-th largest magnitude in `x`. With fewer than 3 `passes`, its low bits are cleared.
-    """
-    shift, _ = DIGITS[passes - 1]
-    kth = np.sort(_magnitudes(x))[len(x) - k]
-    return int(kth) >> shift << shift
-
-
-def selected(
-    x: NDArray[np.float32], k: int, capacity: int, passes: int = 1
-) -> tuple[NDArray[np.int32], NDArray[np.float32], int]:
-    """Return the top-k (indices, values, count) of `x`. This is the NumPy reference for `select`.
-
-    Indices are ascending. Both arrays are truncated to `capacity`; `count` is the number selected before truncation.
-    """
-    sizes = _magnitudes(x)
-    indices = np.flatnonzero((sizes >= threshold_of(x, k, passes)) & (sizes > 0)).astype(np.int32)
-    return indices[:capacity], x[indices[:capacity]], len(indices)
-
-
-def scattered(out: NDArray[np.float32], indices: NDArray[np.int32], values: NDArray[np.float32]) -> NDArray[np.float32]:
-    """Return a copy of `out` with `values` added at distinct `indices`; the NumPy reference for `scatter_add`."""
-    result = out.copy()
-    result[indices] += values
-    return result
 
 
 def select(

@@ -15,8 +15,6 @@ from numpy.typing import NDArray
 from hpcdist.kernels.device import CUDA, MAX_BLOCKS, Device, addresses, element
 
 GRADIENT_TYPES = {"float64": ("float64",), "float32": ("float32", "float16", "bfloat16")}  # by the weights' dtype
-JOBS = ("update", "squares", "norms", "ratios")
-KERNELS = tuple(f"{job}_{name}" for job in JOBS for names in GRADIENT_TYPES.values() for name in names)
 TILE = 1 << 15  # the most elements that a thread block should get at once; the host reads 8 bytes of a norm for each
 LANES = 4  # a tile gets vector loads if its offsets in the weights and in the state are equal modulo this
 RULE, RATE = range(2)  # columns of a table of `Coefficients`

@@ -11,12 +11,11 @@ import numpy as np
 import pytest
 from gpus import cupy, slow
 from support.buffers import bits, bits_of_numbers, special
+from support.kernel_references import averaged, combined
 
 from hpcdist.device import Share, accelerator_of, driver, problem_with
 from hpcdist.device.cuda import accelerator, identity
 from hpcdist.device.ipc_handles import IpcAllocation
-from hpcdist.kernels import combine
-from hpcdist.kernels.average import averaged
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.tools.doctor.aware import singleton_environment
 
@@ -182,7 +181,7 @@ def test_combine_matches_the_numpy_reference_bitwise(gpu, dtype, targets, source
         stream.follow(gpu.current().record())
         stream.combine(op, into, there)
         stream.record().wait()
-        wanted = combine.combined("sum" if op == "avg" else op, rows)
+        wanted = combined("sum" if op == "avg" else op, rows)
         for array in into:
             np.testing.assert_array_equal(bits_of_numbers(gpu.get(array)), bits_of_numbers(wanted))
 

@@ -2,9 +2,8 @@
 
 import numpy as np
 import pytest
-from support.kernel_twins import CASES
+from support.kernel_twins import CASES, combine_arrays
 
-from hpcdist.kernels.combine import combine
 from hpcdist.kernels.device import CUDA, cupy_with_gpu
 
 pytestmark = pytest.mark.gpu_sample
@@ -30,17 +29,17 @@ def test_a_kernel_runs_in_cupys_current_stream(on):
     from gpus import GPU, cupy, slow
 
     x = cupy.ones(1000, np.float32)
-    combine("sum", x, [x, x], on=on)  # compiles the kernel
+    combine_arrays("sum", x, [x, x], on=on)  # compiles the kernel
     cupy.cuda.Device().synchronize()
     stream = GPU.stream()
     with stream.made_current():
         slow(stream)
         x.fill(5)  # a kernel on any other stream would run before this
-        combine("sum", x, [x, x], on=on)
+        combine_arrays("sum", x, [x, x], on=on)
         assert (x.get() == 10).all()
 
 
 def test_host_memory_is_refused(on):
     x = np.ones(3, np.float32)
     with pytest.raises(TypeError, match=r"out is a ndarray, not in device memory; pass cupy.asarray\(out\)"):
-        combine("sum", x, [x, x], on=on)
+        combine_arrays("sum", x, [x, x], on=on)

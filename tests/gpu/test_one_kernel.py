@@ -11,13 +11,13 @@ from default_path import automatic_path
 from gpus import cupy
 from mpi4py import MPI
 from support.collective_cases import assert_same_error
+from support.kernel_references import combined
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
 from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.kernels import allreduce, device
-from hpcdist.kernels.combine import combined
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.transport import mpi as transports
 

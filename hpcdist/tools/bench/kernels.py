@@ -16,11 +16,10 @@ import numpy as np
 
 from hpcdist.kernels.average import average
 from hpcdist.kernels.bucket import Bucket
-from hpcdist.kernels.combine import combine
+from hpcdist.kernels.combine import combine_at
 from hpcdist.kernels.device import CUDA, Device, cupy_with_gpu
 from hpcdist.kernels.digits import Digits
 from hpcdist.kernels.sparse import scatter_add, select
-from hpcdist.kernels.unscale import unscale
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.sgd import LARS, Momentum
 from hpcdist.tools.bench.harness import options, page, saved
@@ -50,7 +49,12 @@ class Case:
 def _sum(sources: int, dtype: str) -> Callable[[Device, int], Call]:
     def prepare(on: Device, n: int) -> Call:
         arrays = [on.zeros(n, dtype) for _ in range(sources)]
-        return lambda: combine("sum", arrays[0], arrays, on=on)
+
+        def launch() -> None:  # it refers to the arrays, which keeps them allocated
+            addresses = [on.address("a source", array) for array in arrays]
+            combine_at("sum", dtype, addresses[:1], addresses, n, on=on)
+
+        return launch
 
     return prepare
 
@@ -58,11 +62,6 @@ def _sum(sources: int, dtype: str) -> Callable[[Device, int], Call]:
 def _average(on: Device, n: int) -> Call:
     total, out = on.zeros(n, np.float32), on.zeros(n, np.float16)
     return lambda: average(out, total, 8, on=on)
-
-
-def _unscale(on: Device, n: int) -> Call:
-    gradient, out, overflow = on.zeros(n, np.float16), on.zeros(n, np.float32), on.zeros(1, np.int32)
-    return lambda: unscale(out, gradient, 1 / 1024, overflow, on=on)
 
 
 def _layers(n: int) -> list[int]:
@@ -120,7 +119,6 @@ CASES = (
     Case("sum of 8, float32", 4, 36, 32, _sum(8, "float32")),
     Case("sum of 8, float16", 2, 18, 16, _sum(8, "float16")),
     Case("average, float32 to float16", 4, 6, 6, _average),
-    Case("unscale, float16 to float32", 2, 6, 6, _unscale),
     Case("SGD", 4, 20, 12, _optimizer(Momentum)),
     Case("LARS", 4, 28, 12, _optimizer(LARS)),
     Case("encode blockwise8", 4, 9 + 8 / 256, 5, _blockwise8(encode=True)),
