@@ -10,8 +10,8 @@ from mpi4py import MPI
 from rich.console import Console
 
 from hpcdist.mpi.collective_errors import on_root
+from hpcdist.train.asynchrony.delays import Delays
 from hpcdist.train.asynchrony.driver import Asynchronous
-from hpcdist.train.asynchrony.local_steps import Delays
 from hpcdist.train.method import RunState
 from hpcdist.train.output.progress import print_line
 from hpcdist.train.resuming.begin import begin, identify

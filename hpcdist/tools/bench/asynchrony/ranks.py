@@ -13,7 +13,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.world import world
 from hpcdist.tools.bench.harness.timed_kernels import Device
 from hpcdist.train import run
-from hpcdist.train.asynchrony.local_steps import Delays
+from hpcdist.train.asynchrony.delays import Delays
 
 
 class FixedStepDelays(Delays):
