@@ -21,6 +21,17 @@ FIRST = (
     *("StopSignal", "reduce_scatter", "allgather", "bcast", "reduce", "gather", "scatter", "alltoall", "barrier"),
     *("global_sum", "wrap"),
 )
+# The members to show of the modules that consist mostly of internal helpers.
+SHOWN = {
+    "hpcdist.mpi.world": ("world",),
+    "hpcdist.algorithms": (
+        *("register", "supports", "allow", "allreduce", "reduce_scatter", "allgather", "reduce", "bcast"),
+        *("ring", "halving_doubling", "binary_blocks", "circulant", "double_binary_trees", "recursive_doubling"),
+        *("tree", "direct", "hierarchical"),
+    ),
+    "hpcdist.simulate.timeline": ("Event", "write_chrome_trace"),
+    "hpcdist.faults.raft.core": ("Role", "Group", "State", "step"),
+}
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -35,6 +46,8 @@ def api_page(module: str) -> str:
     if module == "hpcdist":
         members = ", ".join(dict.fromkeys([*FIRST, *hpcdist.__all__]))
         options = f"    options:\n      group_by_category: false\n      members: [{members}]\n"
+    elif module in SHOWN:
+        options = f"    options:\n      members: [{', '.join(SHOWN[module])}]\n"
     return f"# {module}\n\n::: {module}\n{options}"
 
 
