@@ -17,7 +17,7 @@ import logging
 import math
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -75,13 +75,7 @@ def shares_of(arrays: Mapping[str, NDArray], count: int) -> list[Share]:
     return found
 
 
-def write_collective(
-    path: Path,
-    comm: MPI.Intracomm,
-    arrays: Mapping[str, NDArray],
-    share: Share,
-    hints: Mapping[str, str] | None = None,
-) -> WriterResult:
+def write_collective(path: Path, comm: MPI.Intracomm, arrays: Mapping[str, NDArray], share: Share) -> WriterResult:
     """Write all arrays to one new HDF5 file, fsync it, and verify it by reading it back. Collective over `comm`.
 
     If a transfer fails and `comm` has more than one rank, the job is aborted and the file is never committed.
@@ -91,7 +85,6 @@ def write_collective(
         comm: The ranks that write.
         arrays: Arrays by name, equal on all ranks.
         share: The row range of each array that this rank writes. Together, the ranks must write every row exactly once.
-        hints: MPI-IO hints, such as striping_factor and striping_unit (bytes), which apply when the file is created.
 
     Returns:
         The row ranges that this rank wrote, with their checksums. Rank 0's result also holds the file size.
@@ -100,13 +93,10 @@ def write_collective(
         AgreedError: On all ranks, if the disk is full or a rank cannot open the file or read its rows back. With a
             single rank, also if a transfer fails.
     """
-    info = MPI.Info.Create(dict(hints or {}))
-    with ExitStack() as stack:
-        stack.callback(info.Free)
-        placed: Layout = on_root(comm, lambda: _prepare(path, hdf5.lay_out(arrays), info))
-        file = on_all(comm, lambda: h5py.File(path, "r+", driver="mpio", comm=comm, info=info))
-        with _abort_on_error(comm, path, file):
-            _write_rows(comm, file, arrays, share)
+    placed: Layout = on_root(comm, lambda: _prepare(path, hdf5.lay_out(arrays)))
+    file = on_all(comm, lambda: h5py.File(path, "r+", driver="mpio", comm=comm))
+    with _abort_on_error(comm, path, file):
+        _write_rows(comm, file, arrays, share)
     is_in_doubt = False
 
     def flush() -> None:
@@ -143,14 +133,14 @@ def _rewrite(path: Path, arrays: Mapping[str, NDArray], share: Share, with_struc
 
 
 @retried
-def _prepare(path: Path, placed: Layout, info: MPI.Info) -> Layout:
+def _prepare(path: Path, placed: Layout) -> Layout:
     """Create and preallocate the shared checkpoint file, and write its HDF5 metadata.
 
     Return the array offsets and the file size.
     """
     path.unlink(missing_ok=True)  # left by a failed attempt
     try:
-        MPI.File.Open(MPI.COMM_SELF, os.fspath(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY, info).Close()
+        MPI.File.Open(MPI.COMM_SELF, os.fspath(path), MPI.MODE_CREATE | MPI.MODE_EXCL | MPI.MODE_WRONLY).Close()
     except MPI.Exception:
         path.touch()  # raises the system's error, which MPI does not pass on
         raise

@@ -3,7 +3,7 @@
 Create a model with `MODELS[name](sample_shape, classes)`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from hpcdist.models.layers import Shape
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
     __getattr__ = lazy(__name__, convnet=["ConvNet"], transformer=["Transformer"])
 
-MODELS: dict[str, Callable[[Shape, int], Model]] = LazyTable(
+MODELS: Mapping[str, Callable[[Shape, int], Model]] = LazyTable(
     {
         "softmax": Softmax,
         "mlp": MLP,

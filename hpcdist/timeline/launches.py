@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcdist.util.recorder import FORMAT_VERSION, Marker, RankRecord, launch_digest
+from hpcdist.timeline.migration import launch_of
+from hpcdist.util.recorder import FORMAT_VERSION, Marker, RankRecord
 
 FILE_NAME = re.compile(r"rank-\d+(\.\d+)?\.npz")
 CLOCKS_APART_NS = 60 * 10**9  # the most by which the wall clocks of two hosts are taken to differ
@@ -142,13 +143,5 @@ def _header(arrays: Any) -> RankRecord:
 def _rank_file(path: Path) -> RankFile:
     with _opened(path) as arrays:
         record = _header(arrays)
-        began, digest = _launch_of(arrays)
+        began, digest = launch_of(arrays)
         return RankFile(path, record, Marker(record.rank, record.size, began, digest, record.host))
-
-
-def _launch_of(arrays: Any) -> tuple[int, int]:
-    """Return when a file's process began, and the digest of its launch. Migrates a file of 0.9.0, which has neither."""
-    if "launch" not in arrays:
-        return 0, -1
-    launch = json.loads(str(arrays["launch"]))
-    return launch["began"], launch_digest(launch["id"])

@@ -41,11 +41,6 @@ class Call:
     most_blocks: int = 0
 
     @property
-    def arrays(self) -> tuple[NDArray, ...]:
-        """All arrays that the call reads or writes."""
-        return self.sources + self.targets
-
-    @property
     def is_plain(self) -> bool:
         """Whether the call is a simple copy or two-operand reduction, with one target and no divisor."""
         return len(self.targets) == 1 and self.divisor == 1 and len(self.sources) == (2 if self.op else 1)

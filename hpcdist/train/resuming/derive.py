@@ -1,7 +1,4 @@
-"""The record of a run that has none: its run.json is lost or out of date.
-
-This is also the migration of the run folders of 0.5.0 and earlier, which have no run.json.
-"""
+"""The record of a run that has none: its run.json is missing or out of date."""
 
 from __future__ import annotations
 

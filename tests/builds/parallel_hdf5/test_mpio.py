@@ -114,15 +114,14 @@ from hpcdist.checkpoint import collective, layout
 comm = world()
 layout.PIECE, collective.ALIGNMENT = 1 << 16, 1 << 12
 share = collective.shares_of(state(), comm.size)[comm.rank]
-hints = {"striping_factor": "2", "striping_unit": "1048576", "nobody_knows_this": "1"}
-part = collective.write_collective(Path(sys.argv[1]), comm, state(), share, hints)
+part = collective.write_collective(Path(sys.argv[1]), comm, state(), share)
 assert set(part.files) == ({"state.h5"} if comm.rank == 0 else set())
 print("wrote", sum(len(pieces) for pieces in part.pieces.values()))
 """
 
 
 @pytest.mark.parametrize("io", ["ompio", "romio341"])
-def test_writing_with_hints_works_with_ompio_and_romio(tmp_path, io):
+def test_writing_works_with_ompio_and_romio(tmp_path, io):
     code, output = job(4, "-c", PEER, tmp_path / STATE, OMPI_MCA_io=io)
     assert code == 0, output
     assert output.count("wrote") == 4

@@ -7,7 +7,6 @@ that is writing a checkpoint, the whole job, or only the launcher.
 from __future__ import annotations
 
 import csv
-import os
 import random
 import re
 import signal
@@ -193,22 +192,14 @@ def ranks(launcher: psutil.Process) -> list[psutil.Process]:
 def writing(processes: list[psutil.Process], directory: Path) -> psutil.Process | None:
     """Return the first of `processes` that is writing a checkpoint in `directory`, based on open files, or None."""
     within = re.compile(re.escape(str(directory.resolve())) + r"/step-\d+\.tmp-[^/]*/.+")
-    return next((process for process in processes if _has_open(process.pid, within)), None)
+    return next((process for process in processes if _has_open(process, within)), None)
 
 
-def _has_open(process: int, within: re.Pattern[str]) -> bool:
+def _has_open(process: psutil.Process, within: re.Pattern[str]) -> bool:
     try:
-        files = os.listdir(f"/proc/{process}/fd")
-    except OSError:  # the process has exited
+        return any(within.fullmatch(file.path) for file in process.open_files())
+    except psutil.Error:  # the process has exited
         return False
-    return any(within.fullmatch(_target(f"/proc/{process}/fd/{file}")) for file in files)
-
-
-def _target(path: str) -> str:
-    try:
-        return os.readlink(path)
-    except OSError:  # the descriptor has been closed
-        return ""
 
 
 def kill(

@@ -144,10 +144,9 @@ def rate(default: str) -> Callable:
     )
 
 
-def scratch(
-    description: str = "Directory on the file system to benchmark. Temporary files are removed afterwards.",
-) -> Callable:
+def scratch() -> Callable:
     """Return the `--scratch` option, the directory for temporary files."""
+    description = "Directory on the file system to benchmark. Temporary files are removed afterwards."
     return path("--scratch", ".", description, file_okay=False, exists=True)
 
 
