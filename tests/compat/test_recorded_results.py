@@ -68,7 +68,7 @@ def test_runs_resume_on_another_number_of_ranks(run, ranks):
     "run", [pytest.param(run, marks=long if run in ("runs/diloco-scaled", "runs/pp-codec") else soak) for run in RUNS]
 )
 def test_runs_resume_on_their_own_number_of_ranks(run):
-    check_resume(run, summary(run)["execution"]["ranks"])
+    check_resume(run, summary(run)["execution"]["ranks"], is_corrected=run == "runs/diloco-scaled")
 
 
 @soak

@@ -188,7 +188,8 @@ def worker_of(rules, owners, send, codec, record, number):
 
 def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed=0, codec="", log=None):
     """Set up a job with ranks in the order servers, workers, spares. Return (network, recorder)."""
-    network, record = Network(seed), DecisionLog(['{"rules": ""}', *log]) if log else None
+    network = Network(seed)
+    record = DecisionLog(['{"format": 2, "rules": "", "settings": {}}', *log]) if log else None
     rules, roles, others = rules_of(preset, changes), {}, range(servers, servers + workers + spares)
     count = rules.fragments * servers
     kept, cut = Kept(count), [part(SIZE, number, count) for number in range(count)]

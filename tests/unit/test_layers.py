@@ -11,8 +11,6 @@ def test_only_allowlisted_modules_use_dynamic_imports():
         "collectives/nccl.py",
         "__init__.py",
         "_version.py",
-        "compat/importer.py",
-        "util/lazy_group.py",
         "util/lazy.py",
         "tools/bench/all_reports.py",
     }

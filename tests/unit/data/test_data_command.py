@@ -127,7 +127,7 @@ def test_invalid_csv_is_reported_with_its_location(tmp_path, text, said):
 def test_file_of_the_wrong_format_is_named_in_the_error(tmp_path):
     (tmp_path / "image.csv").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
     (tmp_path / "bad.npz").write_bytes(bytes(100))
-    assert "image.csv, line 3: this is not" in call("import", tmp_path / "image.csv", "-o", tmp_path / "d.h5", code=1)
+    assert "image.csv, line 1: this is not" in call("import", tmp_path / "image.csv", "-o", tmp_path / "d.h5", code=1)
     assert "bad.npz is damaged or is not an array file" in call(
         "import", tmp_path / "bad.npz", "-o", tmp_path / "d.h5", code=1
     )

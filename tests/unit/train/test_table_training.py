@@ -50,7 +50,7 @@ def test_a_mixed_table_trains_resumes_and_evaluates_in_any_column_order():
     shutil.rmtree("cache")
     assert "test accuracy 100.00 %" in hpcdist(f"{train} --epochs 4")
     hpcdist("checkpoint compare straight/checkpoints run/checkpoints")
-    assert json.loads(max(Path("run/checkpoints").glob("*/manifest.json")).read_text())["format"] == 4
+    assert json.loads(max(Path("run/checkpoints").glob("*/manifest.json")).read_text())["format"] == 8
     write("other.csv", dict(reversed(parcels().items())))
     assert hpcdist("evaluate run --data other.csv") == hpcdist("evaluate run").replace("t.csv", "other.csv")
 

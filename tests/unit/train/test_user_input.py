@@ -73,7 +73,7 @@ def test_resume_and_evaluate_use_the_stored_scaling():
     assert "as in the checkpoint" in hpcdist(train, "--epochs", "2")
     hpcdist("checkpoint compare straight/checkpoints run/checkpoints")
     assert f"test loss {summary()['test_loss']:.4f}" in hpcdist("evaluate run/checkpoints")
-    assert json.loads(Path("run/checkpoints/step-00000050/manifest.json").read_text())["format"] == 3
+    assert json.loads(Path("run/checkpoints/step-00000050/manifest.json").read_text())["format"] == 8
 
     save_pixels("brighter.npz", brightness=50)  # a scaling fitted to this file would hide the difference
     assert f"test loss {summary()['test_loss']:.4f}" not in hpcdist("evaluate run/checkpoints --data brighter.npz")

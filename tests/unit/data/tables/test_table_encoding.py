@@ -292,12 +292,12 @@ def test_repeated_flags_add_up():
         assert list(file.attrs["columns"]) == ["c"]
 
 
-@pytest.mark.parametrize(("cells", "label", "number"), [(V, LABEL, None), (V, V, 2), (["a", "b"] * 25, LABEL, 2)])
-def test_only_files_with_a_new_meaning_have_format_2(cells, label, number):
+@pytest.mark.parametrize(("cells", "label"), [(V, LABEL), (V, V), (["a", "b"] * 25, LABEL)])
+def test_an_import_has_format_2(cells, label):
     write({"c": cells, "label": label})
     call("import t.csv -o t.h5")
     with h5py.File("t.h5") as file:
-        assert file.attrs.get("hpcdist_format") == number
+        assert file.attrs.get("hpcdist_format") == 2
 
 
 @pytest.mark.parametrize("change", [{"width": 1}, {"mean": [1.0]}, {"code": "x"}, {"columns": [{"name": "v"}]}])
