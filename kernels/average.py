@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for, element
+from hpcdist.kernels.device import CUDA, Count, Device, addresses, blocks_for
 from hpcdist.kernels.reduce import DTYPES
 
 FLOATS = tuple(name for name, dtype in DTYPES.items() if dtype.kind != "i")
@@ -43,7 +43,7 @@ def average(out: Any, total: Any, size: float, *, on: Device = CUDA) -> None:
         TypeError: If an array is not in device memory or does not have a floating-point dtype.
         ValueError: If `size` is not positive, the lengths differ, or the arrays partially overlap.
     """
-    of, to = element(total), element(out)
+    of, to = total.dtype.name, out.dtype.name
     if (of, to) not in PAIRS:
         raise TypeError(f"total and out must both have floating-point dtypes, got {of} and {to}")
     if size <= 0:
@@ -123,7 +123,7 @@ def _launch(
     operation: str, writes: dict[str, Any], reads: dict[str, Any], whole: Any, more: tuple[int, ...], on: Device
 ) -> None:
     """Validate the arrays and launch the `split` or `join` kernel. `whole` is the array of unsplit integers."""
-    kind, both = element(whole), {**writes, **reads}
+    kind, both = whole.dtype.name, {**writes, **reads}
     if kind not in INTEGERS:
         raise TypeError(f"{operation} needs int32 or int64 arrays, got {kind}")
     counts = {name: whole.size * (2 if name == "parts" else 1) for name in both}

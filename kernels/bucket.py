@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.kernels.device import CUDA, Device, addresses, element
+from hpcdist.kernels.device import CUDA, Device, addresses
 from hpcdist.kernels.segments import Segments
 
 
@@ -44,10 +44,10 @@ class Bucket:
             raise ValueError("a bucket needs at least one tensor, got none")
         self.tensors = () if borrowed else tuple(tensors)
         self.on = on
-        self.kind = element(tensors[0])
+        self.kind = tensors[0].dtype.name
         for number, tensor in enumerate(tensors):
-            if element(tensor) != self.kind:
-                raise TypeError(f"tensors[{number}] must have dtype {self.kind} like tensors[0], got {element(tensor)}")
+            if tensor.dtype.name != self.kind:
+                raise TypeError(f"tensors[{number}] must have dtype {self.kind} like tensors[0], got {tensor.dtype}")
         self._begin = np.array([on.address(f"tensors[{n}]", tensor) for n, tensor in enumerate(tensors)], np.uint64)
         self._end = self._begin + np.array([tensor.nbytes for tensor in tensors], np.uint64)
         if not (read_only or borrowed):

@@ -3,8 +3,6 @@
 Each source file `x.cu` has a module `x.py` with a launcher for each kernel, which takes device arrays. Launchers are
 asynchronous and use CuPy's current device and stream. The "memory traffic" in a launcher's docstring, divided by the
 memory bandwidth, is a lower bound on its run time.
-
-The launchers read a uint16 array as bfloat16, which CuPy lacked before version 14.
 """
 
 from __future__ import annotations
@@ -228,11 +226,6 @@ def blocks_for(work: int) -> int:
     return max(1, min(-(-work // THREADS), MAX_BLOCKS))
 
 
-def element(array: Any) -> str:
-    """Return the name of an array's dtype, treating uint16 as bfloat16."""
-    return "bfloat16" if array.dtype == np.uint16 else array.dtype.name
-
-
 def addresses(
     on: Device,
     writes: Mapping[str, Any],
@@ -249,7 +242,7 @@ def addresses(
         writes: Arrays that the kernel writes, keyed by the name used in error messages.
         reads: Arrays that the kernel only reads, keyed likewise.
         counts: Required number of elements of each array.
-        types: Required dtype name of each array, as returned by `element`.
+        types: Required dtype name of each array.
         in_place: Whether an output array may be identical to an input array.
 
     Raises:
@@ -267,8 +260,8 @@ def addresses(
 
 def _span(on: Device, name: str, array: Any, count: int, kind: str) -> tuple[int, int]:
     begin = on.address(name, array)
-    if element(array) != kind:
-        raise TypeError(f"{name} must have dtype {kind}, got {element(array)}")
+    if array.dtype.name != kind:
+        raise TypeError(f"{name} must have dtype {kind}, got {array.dtype.name}")
     if array.size != count:
         raise ValueError(f"{name} must have {count} elements, got {array.size}")
     if begin % array.itemsize:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.kernels.device import CUDA, MAX_BLOCKS, Device, addresses, element
+from hpcdist.kernels.device import CUDA, MAX_BLOCKS, Device, addresses
 
 GRADIENT_TYPES = {"float64": ("float64",), "float32": ("float32", "float16", "bfloat16")}  # by the weights' dtype
 TILE = 1 << 15  # the most elements that a thread block should get at once; the host reads 8 bytes of a norm for each
@@ -103,7 +103,7 @@ class TiledUpdate:
     """
 
     def __init__(self, tiles: NDArray[np.int64], weights: Any, state: Sequence[Any], *, on: Device = CUDA) -> None:
-        self._dtype_name = element(weights)
+        self._dtype_name = weights.dtype.name
         if self._dtype_name not in GRADIENT_TYPES:
             raise TypeError(f"weights must have dtype float32 or float64, got {self._dtype_name}")
         starts, stops, self.layers, offsets = tiles.T
@@ -152,7 +152,7 @@ class TiledUpdate:
         scalars = steps[0, RATE], np.float32(trust), np.float32(decay)
         squares = weight_squares, self._address(self.squares)
         arguments = spans, self._layer_count, *squares, *scalars, ratios, self._address(table)
-        self._on.launch("update", f"ratios_{element(gradient)}", min(self._layer_count, MAX_BLOCKS), arguments)
+        self._on.launch("update", f"ratios_{gradient.dtype.name}", min(self._layer_count, MAX_BLOCKS), arguments)
         self._launch("update", gradient, scales, self._address(table), *self._targets)
 
     def _table(self, steps: NDArray[np.float64]) -> Any:
@@ -168,7 +168,7 @@ class TiledUpdate:
         return np.uint64(self._on.address("a table", table))
 
     def _launch(self, job: str, gradient: Any, scales: Scales, *arguments: np.uint64) -> None:
-        dtype_name = element(gradient)
+        dtype_name = gradient.dtype.name
         # For an unsupported dtype, `addresses` raises an error that names the weights' dtype.
         expected = dtype_name if dtype_name in GRADIENT_TYPES[self._dtype_name] else self._dtype_name
         counts = {"gradient": self._weights.size}

@@ -40,10 +40,6 @@ class Frequency:
         """Return whether a checkpoint is due after `step` steps."""
         return self.on and step >= self._saved + self._every
 
-    def saved(self, step: int) -> None:
-        """Record that a checkpoint was saved after `step` steps."""
-        self._saved = step
-
     def adapt(self, cost: float, seconds_per_step: float, least: float = 0.0) -> None:
         """Recompute the number of steps between checkpoints from the latest measurements.
 

@@ -192,7 +192,7 @@ class DeviceCalls:
             execute = partial(self.plans.keep, key)
 
         _run_plan(plan, execute, call, planned, windows)
-        if call.collective not in COLLECTIVES or call.starts or call.device.kind != "cuda":
+        if call.collective not in COLLECTIVES or call.starts:
             return None
         return repeater(plan, planned.buffer, self.plans.execute)
 
@@ -284,7 +284,7 @@ def _run_plan(
     whole = _whole_result(call)
     wanted = [whole, call.source] if is_alltoall else [whole]
     borrows = takes_loans(plan)
-    if borrows and whole is not None and call.device.kind == "cuda" and all(map(borrowing_test(plan), wanted)):
+    if borrows and whole is not None and all(map(borrowing_test(plan), wanted)):
         results = [whole[window] for window in result_windows]
         inputs = [call.source] if is_alltoall else results
     else:

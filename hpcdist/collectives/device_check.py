@@ -20,8 +20,7 @@ from hpcdist.collectives.plan_executor import PlanExecutor, SetUp
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
 from hpcdist.device import Accelerator
-from hpcdist.device.accelerator import AlreadyMappedError
-from hpcdist.device.cuda import CudaAccelerator
+from hpcdist.device.ipc_handles import AlreadyMappedError
 from hpcdist.device.paths import PEER_SUM
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import cause, remedy
@@ -52,11 +51,11 @@ def peer_blocks() -> int | None:
     return int(value) if value else None
 
 
-def interpreter_class(transport: MpiTransport, decision: Decision, device: Accelerator) -> type[DeviceRun]:
+def interpreter_class(transport: MpiTransport, decision: Decision) -> type[DeviceRun]:
     """Return the interpreter for a plan, after `check_once`. Raise an error if a forced one cannot run."""
     forced = setting(EXECUTOR)
     is_usable = transport.compiles_graphs[decision.path, decision.node_path]
-    if forced == "python" or not (forced or is_usable) or not isinstance(device, CudaAccelerator):
+    if forced == "python" or not (forced or is_usable):
         return PythonRun
     if not engine_here(transport)[0]:
         raise RuntimeError(f"{EXECUTOR}=compiled, but there is no compiled code: {cause()}; {remedy()}")
@@ -72,8 +71,7 @@ def check_once(plans: PlanExecutor, device: Accelerator) -> None:
     if paths in transport.compiles_graphs:
         return
     forced, *_ = on_all(transport.comm, lambda: (setting(EXECUTOR), setting(PEER_SUM), peer_blocks()))
-    wants_check = isinstance(device, CudaAccelerator) and not forced
-    answers = transport.exchange((engine_here(transport), wants_check), "choose the executor for their GPUs")
+    answers = transport.exchange((engine_here(transport), not forced), "choose the executor for their GPUs")
     engines, wishes = zip(*answers, strict=True)
     transport.compiles_graphs[paths] = agreed_on_engine(engines)  # the check's own run reads this
     if not (transport.compiles_graphs[paths] and any(wishes)):

@@ -149,8 +149,7 @@ class LoweredPlans(PlanExecutor):
         )
 
     def _scaling(self) -> Scaling:
-        signature = self.decision.signature
-        if signature.codec or signature.memory != "cuda":  # other backends' streams take no factors
+        if self.decision.signature.codec:
             return Scaling.SEPARATE
         return Scaling.IN_SUMS if self._is_shared else Scaling.AT_RECEIVERS
 
@@ -202,10 +201,10 @@ class LoweredPlans(PlanExecutor):
         mapped_peers = neighbors(self.transport) if decision.maps_peer_memory else ()
         copies_input = out is not None and not program.chunk_map.input_chunks  # an all-to-all reads its input
         graph = DeviceGraph(program, mapped_peers, copies_input, sums_read_peers=setting(PEER_SUM) != "copy")
-        if decision.signature.memory == "cuda" and not decision.is_blocking:
+        if not decision.is_blocking:
             graph.bound_grids(peer_blocks())
         regions = result, source, inbox, self._array("unstaged messages", program.device_inbox, buffer.dtype, device)
-        interpreter = interpreter_class(self.transport, decision, device)
+        interpreter = interpreter_class(self.transport, decision)
         return interpreter(graph, self.transport, self.tag, device, op, regions)
 
     def _message_transport(self, program: Program, device: Accelerator | None) -> Transport:

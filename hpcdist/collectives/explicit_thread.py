@@ -17,7 +17,6 @@ import numpy as np
 
 from hpcdist.collectives.library import thread_for_mpi
 from hpcdist.device.accelerator import Accelerator, Event, use_in_background, use_rank_gpu
-from hpcdist.device.shared_streams import high_priority_stream
 from hpcdist.functions.sleeping import SLEEPER, SleepingComm, complete
 from hpcdist.kernels.float_mode import in_present_mode
 from hpcdist.mpi.comm_cache import CommCache
@@ -42,7 +41,7 @@ class ExplicitThread:
         self.comm = revoke_with_parent(SleepingComm.over(transport.comm.Dup()), transport.comm)
         self.users: WeakSet[object] = WeakSet()
         self.device = device
-        self._stream = high_priority_stream(device) if device else None
+        self._stream = device.high_priority_stream() if device else None
         self._partners = partners_of(self.comm)
         self._partners.in_background = True
         if RECORDER.is_on:

@@ -26,7 +26,6 @@ from hpcdist.collectives.start_order import StartOrder
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device import DeviceArray, Event, accelerator_of
 from hpcdist.device.local import GpuAssignment, first_shared_gpu
-from hpcdist.device.shared_streams import high_priority_stream
 from hpcdist.mpi.collective_errors import Failure, agree, format_rank_messages, on_all
 from hpcdist.mpi.world import abort_job
 from hpcdist.transport.mpi import MpiTransport
@@ -137,7 +136,7 @@ class NcclGroup:
         unique_id = on_all(comm, create_id_on_rank_0)
         unique_id = comm.bcast(unique_id)
         self._communicator = _join(comm, unique_id)
-        self.stream = high_priority_stream(device)
+        self.stream = device.high_priority_stream()
         self.order = StartOrder(comm)
         self._lock = Lock()
         self._failure = ""

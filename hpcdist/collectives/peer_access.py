@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.device.accelerator import Accelerator, AlreadyMappedError, DeviceArray, NoPeerAccessError, Share, trim
+from hpcdist.device.accelerator import Accelerator, DeviceArray, trim
+from hpcdist.device.ipc_handles import AlreadyMappedError, NoPeerAccessError, Share
 from hpcdist.device.local import first_shared_gpu
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, on_all

@@ -280,7 +280,7 @@ def _against_one_kernel(info: CallInfo, path: str) -> str | None:
     from hpcdist.kernels.allreduce import why_unsupported
 
     signature = info.signature
-    if not info.device or signature.memory != "cuda":
+    if not info.device:
         return "the buffers are not on NVIDIA GPUs"
     if path != PEER:
         return paths.against_peer(info.device) or f"the data path is {path}"

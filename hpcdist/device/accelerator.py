@@ -8,26 +8,17 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from hpcdist.device.ipc_handles import SEEN_BY_MPI, Share
+
 DeviceArray = Any  # a contiguous array with NumPy's dtype, size, nbytes, reshape, view and slicing
-
-
-class NoPeerAccessError(RuntimeError):
-    """The driver reports that one device cannot access the memory of another."""
-
-
-class AlreadyMappedError(NoPeerAccessError):
-    """A peer's new memory cannot be mapped, because the MPI library still maps freed memory at its address."""
-
-    CAUSE = "this process still maps memory that was freed at the same address, as CUDA-aware MPI libraries do"
 
 
 class Event(Protocol):
@@ -84,31 +75,18 @@ class Stream(Protocol):
         """
 
 
-@dataclass(frozen=True)
-class Share:
-    """A small, serializable handle with which another process on the same host can map a device buffer.
-
-    Attributes:
-        allocation: Backend-specific identifier of the enclosing allocation, unique during the allocation's lifetime.
-        offset: Offset of the buffer in the allocation, in bytes.
-        nbytes: Size of the buffer in bytes.
-    """
-
-    allocation: bytes
-    offset: int
-    nbytes: int
-
-
 class Accelerator(Protocol):
     """A device, such as a GPU, as used by this process.
 
     Attributes:
         kind: Device type, such as "cuda".
+        number: Index among the GPUs that this process can see.
         identity: Identifier of the physical device that is equal in all processes, such as its PCI address.
         name: The vendor's model name.
     """
 
     kind: str
+    number: int
     identity: str
     name: str
 
@@ -136,6 +114,9 @@ class Accelerator(Protocol):
     def stream(self) -> Stream:
         """Create a stream that does not implicitly synchronize with any other stream."""
 
+    def high_priority_stream(self) -> Stream:
+        """Create a stream whose kernels are scheduled before the caller's."""
+
     def current(self) -> Stream:
         """Return the caller's current stream, which produces a collective's input and consumes its output."""
 
@@ -158,9 +139,6 @@ class Accelerator(Protocol):
         """Unmap all memory of other processes. Arrays returned by `opened` must not be used afterwards."""
 
 
-# The devices whose pool MPI may have sent from. MPI keeps a peer's block mapped after it is freed. CUDA gives its
-# address to a later block, and then refuses to map that one for hpcdist.
-SEEN_BY_MPI: set[str] = set()  # by identity, because a backend need not be hashable
 _IS_MEASURING = ContextVar("is within a sweep or a study", default=False)
 
 
@@ -219,8 +197,8 @@ def gpu_of_program() -> int | None:
 
 
 def use_in_background(accelerator: Accelerator) -> None:
-    """Select the device in one of hpcdist's threads, with the backend's optional method for that."""
-    getattr(accelerator, "use_in_background", accelerator.use)()
+    """Like `use`, for a thread of hpcdist, whose polls must not disturb the program's stream captures."""
+    use_rank_gpu(accelerator.number)
 
 
 def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:
@@ -269,21 +247,13 @@ class ScratchMemory:
         self._arrays.clear()
 
 
-_FINDERS: list[Callable[[Any], Accelerator | None]] = []
-
-
-def register(finder: Callable[[Any], Accelerator | None]) -> None:
-    """Register a device backend.
-
-    Args:
-        finder: Function that takes an array and returns the device that holds it, or None if the array does not belong
-            to this backend.
-    """
-    _FINDERS.append(finder)
-
-
 def accelerator_of(array: Any) -> Accelerator | None:
     """Return the device that holds `array`, or None for host arrays and objects that are not arrays."""
     if type(array) is np.ndarray:  # fast path for the common case
         return None
-    return next((accelerator for finder in _FINDERS if (accelerator := finder(array))), None)
+    cupy = sys.modules.get("cupy")  # a program without GPU arrays never imports it
+    if cupy is None or not isinstance(array, cupy.ndarray):
+        return None
+    from hpcdist.device import cuda
+
+    return cuda.accelerator(array.device.id)

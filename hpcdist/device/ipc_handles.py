@@ -12,6 +12,35 @@ from weakref import WeakValueDictionary
 
 _HEADER = struct.Struct("<16sQQQ64s")
 
+# The devices whose pool MPI may have sent from. MPI keeps a peer's block mapped after it is freed. CUDA gives its
+# address to a later block, and then refuses to map that one for hpcdist.
+SEEN_BY_MPI: set[str] = set()  # by identity
+
+
+class NoPeerAccessError(RuntimeError):
+    """The driver reports that one device cannot access the memory of another."""
+
+
+class AlreadyMappedError(NoPeerAccessError):
+    """A peer's new memory cannot be mapped, because the MPI library still maps freed memory at its address."""
+
+    CAUSE = "this process still maps memory that was freed at the same address, as CUDA-aware MPI libraries do"
+
+
+@dataclass(frozen=True)
+class Share:
+    """A small, serializable handle with which another process on the same host can map a device buffer.
+
+    Attributes:
+        allocation: Identifier of the enclosing allocation, unique during the allocation's lifetime.
+        offset: Offset of the buffer in the allocation, in bytes.
+        nbytes: Size of the buffer in bytes.
+    """
+
+    allocation: bytes
+    offset: int
+    nbytes: int
+
 
 @cache
 def token(process: int) -> bytes:

@@ -122,8 +122,8 @@ class GpuAssignment:
     visible: tuple[str, ...]
 
 
-def gpu_assignment(device: CudaAccelerator) -> GpuAssignment:
-    """Return this rank's GPU assignment, given the `device` that it selected."""
+def gpu_assignment(device: Any) -> GpuAssignment:
+    """Return this rank's GPU assignment, given the `CudaAccelerator` that it selected."""
     return GpuAssignment(device.identity, device.visible)
 
 

@@ -27,17 +27,12 @@ class SharedStreams(NamedTuple):
     compute: Stream
 
 
-def high_priority_stream(accelerator: Accelerator) -> Stream:
-    """Create a stream whose kernels are scheduled before the caller's, if the backend has the optional method."""
-    return getattr(accelerator, "high_priority_stream", accelerator.stream)()
-
-
-_STREAMS: dict[int, tuple[Accelerator, SharedStreams]] = {}  # by `id`, because a backend need not be hashable
+_STREAMS: dict[Accelerator, SharedStreams] = {}
 
 
 def shared_streams(accelerator: Accelerator) -> SharedStreams:
     """Return the streams of the collectives on `accelerator`."""
-    if id(accelerator) not in _STREAMS:
-        streams = SharedStreams(*(high_priority_stream(accelerator) for _ in SharedStreams._fields))
-        _STREAMS.setdefault(id(accelerator), (accelerator, streams))
-    return _STREAMS[id(accelerator)][1]
+    if accelerator not in _STREAMS:
+        streams = SharedStreams(*(accelerator.high_priority_stream() for _ in SharedStreams._fields))
+        _STREAMS.setdefault(accelerator, streams)
+    return _STREAMS[accelerator]

@@ -47,7 +47,7 @@ def like(array: Any, values: Any) -> Any:
 def on_gpu_of(array: Any) -> AbstractContextManager[object]:
     """Return a context that makes the GPU of a CuPy array current. CuPy computes on the current GPU's stream."""
     device = accelerator_of(array)
-    return device.current().made_current() if device and device.kind == "cuda" else nullcontext()
+    return device.current().made_current() if device else nullcontext()
 
 
 def restore_into(target: Any, values: Any) -> None:

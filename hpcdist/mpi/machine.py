@@ -111,7 +111,7 @@ def check_gpu_sharing(comm: MPI.Intracomm, device: Device) -> list[str]:
         shared_gpu_warning,
     )  # imported late: only needed with CuPy
 
-    bookings = comm.allgather(on_all(comm, lambda: gpu_assignment(device)))  # type: ignore[arg-type]  # a CUDA device
+    bookings = comm.allgather(on_all(comm, lambda: gpu_assignment(device)))
     nodes = topology_of(comm)
     if problem := double_booked(nodes, bookings):
         raise AgreedError(problem)

@@ -51,8 +51,7 @@ class Layer:
 
 def is_on_gpu(array: Any) -> bool:
     """Return whether `array` is in the memory of a CUDA device."""
-    device = accelerator_of(array)
-    return device is not None and device.kind == "cuda"
+    return accelerator_of(array) is not None
 
 
 def layers_of(shapes: Mapping[str, tuple[int, ...]], alignment: int = 1) -> tuple[Layer, ...]:

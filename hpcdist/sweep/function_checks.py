@@ -31,11 +31,12 @@ from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.world import abort_job
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers
-from hpcdist.sweep.interrupt import Interrupt, StoppedError
+from hpcdist.sweep.measure import StoppedError, poll_stop
 from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.shapes import Shape, run_on
 from hpcdist.sweep.tune import correct_records
 from hpcdist.util.backoff import wait_until
+from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.text_files import printable
 from hpcdist.util.watchdog import WATCHDOG, current_frames
 
@@ -119,11 +120,11 @@ def check(
     """
     buffers = DeviceBuffers(accelerator) if accelerator else Buffers()
     reported: set[str] = set()
-    with Interrupt(comm) as interrupt, suppress(StoppedError):
+    with StopRequest() as stop, suppress(StoppedError):
         trials = comm.bcast(trials_of(records, bool(accelerator)))
         notes = _Notes(comm)
         for number, trial in enumerate(trials):
-            interrupt.poll()
+            poll_stop(stop, comm)
             row = trial.measured
             if row.algorithm in reported:
                 continue

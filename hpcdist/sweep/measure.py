@@ -49,7 +49,6 @@ from hpcdist.sweep.baselines import MPI_OPS
 from hpcdist.sweep.buffers import Buffers, DeviceBuffers
 from hpcdist.sweep.collectives import ALLREDUCE, BLOCKING, COLLECTIVES, IN_PLACE, NCCL_CALLS, OF_NCCL, PINGPONG
 from hpcdist.sweep.contents import POISON, Point, ReferenceData
-from hpcdist.sweep.interrupt import StoppedError
 from hpcdist.sweep.library import ForcedAlgorithm, Library
 from hpcdist.sweep.paths import ON_HOST, Paths
 from hpcdist.sweep.pingpong import Pair, pair_of
@@ -58,11 +57,25 @@ from hpcdist.sweep.timing import LEAST_SAMPLES, LONG_CALL, SamplingBudget, colle
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order
+from hpcdist.util.stop_request import StopRequest
 
 T = TypeVar("T")
 
 ONLY_BLOCKING_ON_GPUS = ("gather", "scatter")  # these have no plans there
 MPI_DTYPES = ("float64", "float32", "int64", "int32")
+
+
+class StoppedError(Exception):
+    """Some rank has received a signal. Raised on all ranks."""
+
+
+def poll_stop(stop: StopRequest, comm: MPI.Intracomm) -> None:
+    """If any rank has been asked to stop, give all ranks its exit code and raise `StoppedError`. Collective."""
+    code = np.array(stop.exit_code)
+    comm.Allreduce(MPI.IN_PLACE, code, MPI.MAX)
+    if code:
+        stop.exit_code = int(code)
+        raise StoppedError
 
 
 @dataclass

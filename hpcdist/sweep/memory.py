@@ -14,7 +14,8 @@ from mpi4py import MPI
 from hpcdist.algorithms import layered
 from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.device import Accelerator
-from hpcdist.device.accelerator import SEEN_BY_MPI, trim
+from hpcdist.device.accelerator import trim
+from hpcdist.device.ipc_handles import SEEN_BY_MPI
 from hpcdist.device.paths import HOST, STAGED
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.schedule.chunk_map import ChunkMap
@@ -155,7 +156,7 @@ def _problem_on_node(needs: Sequence[int]) -> str | None:
 def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: Memory) -> str | None:
     """Allocate the memory on trial. All ranks hold theirs at the same time, because they may share a GPU."""
     trials = [partial(accelerator.empty, need.device, np.uint8)]
-    if accelerator.identity in SEEN_BY_MPI and accelerator.kind == "cuda":  # no failed trial may stay in the pool
+    if accelerator.identity in SEEN_BY_MPI:  # no failed trial may stay in the pool
         trials = [partial(accelerator.shortfall, need.device), partial(_reserve, accelerator, need)]
     for allocate in trials:
         held = []

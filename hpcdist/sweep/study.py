@@ -16,7 +16,6 @@ from hpcdist.device import Accelerator
 from hpcdist.mpi.collective_errors import agree, on_root
 from hpcdist.mpi.machine import library_name
 from hpcdist.sweep.collectives import BLOCKING
-from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.merge import ONLY_WHOLE_NODES, Outputs, collect
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record
@@ -26,6 +25,7 @@ from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
 from hpcdist.sweep.shared_folder import job_label
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
+from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.storage import exists, matching, patiently
 
 BY_SIGNAL = 128  # exit codes above this
@@ -81,10 +81,10 @@ class Study:
         self._echo(f"Scaling study of {as_options(self.shapes)}")
         code = 0
         left = [*self.shapes]
-        with Interrupt(self.comm) as interrupt:
+        with StopRequest() as stop:
             while left and code < BY_SIGNAL:
-                sweep_code, is_complete = run_on(self.comm, left[0], partial(self._sweep, left[0], interrupt))
-                code = self.comm.allreduce(max(code, sweep_code, interrupt.exit_code), MPI.MAX)
+                sweep_code, is_complete = run_on(self.comm, left[0], partial(self._sweep, left[0], stop))
+                code = self.comm.allreduce(max(code, sweep_code, stop.exit_code), MPI.MAX)
                 if is_complete:
                     del left[0]
         if not self.comm.bcast(bool(self.results)):
@@ -125,7 +125,7 @@ class Study:
             self._echo(f"warning: some of them are from {other}; give each MPI library a folder of its own")
         return None
 
-    def _sweep(self, shape: Shape, interrupt: Interrupt, comm: MPI.Intracomm) -> tuple[int, bool]:
+    def _sweep(self, shape: Shape, stop: StopRequest, comm: MPI.Intracomm) -> tuple[int, bool]:
         """Sweep the ranks `comm` of `shape`. Return the exit code, and whether the sweep has reached its end."""
         options = self._runnable(self._options_for(shape), shape)
         if not options:
@@ -133,7 +133,7 @@ class Study:
         sweep = Sweep(comm, options, self.accelerator, self._merge)
         if comm.rank == 0 and options.json and exists(options.json):
             self._set_aside(options.json)
-        code = sweep.run(interrupt)
+        code = sweep.run(stop)
         self.results += sweep.results
         self._sweeps[comm.size] = sweep
         return code, not sweep.report.interrupted

@@ -34,12 +34,6 @@ def _warn(text: str) -> None:
     click.echo(printable(f"hpcdist: {text}"), err=True)
 
 
-def load(path: Path) -> Timeline:
-    """Return the aligned timeline of the launch that `_choose` takes."""
-    launch, _ = _choose(path)
-    return _timeline_of(launch, path)
-
-
 def _choose(path: Path) -> tuple[Launch, bool]:
     """Return the launch that has written the file `path`, and whether it is the newest. Print any others.
 

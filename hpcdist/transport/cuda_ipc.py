@@ -13,7 +13,8 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Share, Stream
+from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream
+from hpcdist.device.ipc_handles import Share
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.transport import PolledRequest, Request, TransferError
 from hpcdist.transport.mpi import MpiTransport

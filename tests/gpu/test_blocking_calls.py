@@ -146,6 +146,18 @@ def test_uint16_is_an_integer_in_every_reducing_call(comm, memory):
     assert RANK != 0 or reduced.tolist() == sums
 
 
+@sample
+@pytest.mark.parametrize("op", ["sum", "avg", "max"])
+def test_uint16_arrays_and_lists_of_them_give_the_results_of_numpy(comm, memory, op):
+    rows = np.array([[5, 1000, 7000, 40_000 + rank] for rank in range(SIZE)], np.uint16)  # the last has the sign bit
+    wanted = {"sum": rows.sum(0, np.uint16), "avg": rows.sum(0) // SIZE, "max": rows.max(0)}[op].tolist()
+    for put in (np.copy, gpus.put):
+        alone, *listed = (put(rows[RANK]) for _ in range(3))
+        hpcdist.allreduce(comm, alone, op=op)
+        hpcdist.allreduce(comm, listed, op=op)
+        assert [array.tolist() for array in (alone, *listed)] == 3 * [wanted]
+
+
 def test_drop_in_sums_uint16_as_integers(comm):
     if not gpus.IS_AWARE:
         pytest.skip("the drop-in passes device arrays to the MPI library")

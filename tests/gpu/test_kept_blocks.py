@@ -20,7 +20,8 @@ import hpcdist
 from hpcdist import explicit
 from hpcdist.collectives import decide
 from hpcdist.device import cuda
-from hpcdist.device.accelerator import AlreadyMappedError, keeping_blocks
+from hpcdist.device.accelerator import keeping_blocks
+from hpcdist.device.ipc_handles import AlreadyMappedError
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.device.transfers import restore_into
 from hpcdist.errors import ArgumentError

@@ -10,6 +10,7 @@ import time
 import psutil
 import pytest
 from mpi4py import MPI
+from support.probe_memory import HOST
 
 from hpcdist.launch import launcher as launch
 from hpcdist.util import launcher_variables
@@ -383,6 +384,6 @@ def test_stopped_rank_does_not_hang_the_doctor(tmp_path):
 
 @pytest.mark.soak
 def test_child_process_of_a_rank_runs_as_a_separate_mpi_job(tmp_path):
-    program = "from mpi4py import MPI\nfrom hpcdist.tools.doctor import aware\nprint(aware.run(aware.HOST).aware)"
+    program = f"from mpi4py import MPI\nfrom hpcdist.tools.doctor import aware\nprint(aware.run({HOST!r}).aware)"
     done = run([*COMMAND, "run", "-n", "2", "--", sys.executable, "-c", program], tmp_path)
     assert done.stdout.split() == ["True", "True"], done.stdout + done.stderr

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 from support.commands import run_in
+from support.timelines import load
 
-from hpcdist.timeline.command import load
 from hpcdist.timeline.summary import summarize
 
 PROGRAM = """

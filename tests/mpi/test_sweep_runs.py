@@ -18,11 +18,11 @@ from hpcdist.errors import AgreedError
 from hpcdist.mpi.cvars import Control
 from hpcdist.sweep import inputs, limits, record
 from hpcdist.sweep.command import sweep
-from hpcdist.sweep.interrupt import Interrupt
 from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
 from hpcdist.util.sampling import digits
+from hpcdist.util.stop_request import StopRequest
 
 __all__ = ["folder"]  # fixtures
 
@@ -249,14 +249,14 @@ def test_signal_during_a_file_write_is_recorded_in_the_file(folder, monkeypatch)
 
     sweep = Sweep(WORLD, options(json=folder / f"{WORLD.rank}.json"))
     monkeypatch.setattr(record, "write_json", be_interrupted)
-    with Interrupt(WORLD, sweep._mark_interrupted):
+    with StopRequest(sweep._mark_interrupted):
         sweep._write_json(sweep.options.json)
     assert json.loads(sweep.options.json.read_text())["interrupted"] is True
 
 
-def test_second_signal_invokes_the_original_handler():
-    with Interrupt(WORLD) as interrupt:
+def test_second_ctrl_c_raises_keyboard_interrupt():
+    with StopRequest() as stop:
         os.kill(os.getpid(), signal.SIGINT)
         with pytest.raises(KeyboardInterrupt):
             os.kill(os.getpid(), signal.SIGINT)
-    assert interrupt.exit_code == 130
+    assert stop.exit_code == 130

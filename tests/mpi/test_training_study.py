@@ -47,7 +47,8 @@ def clock(monkeypatch):
 
 def study(comm, folder, names, ranks=(), rounds=None, **settings):
     settings = {"data": "teacher", "model": "softmax", "batch": 10, "algorithm": names, **settings}
-    code, text = TrainingStudy(comm, settings, folder, (), ranks, rounds).run(StopRequest())
+    with StopRequest() as stop:
+        code, text = TrainingStudy(comm, settings, folder, (), ranks, rounds).run(stop)
     rows = csv.DictReader((folder / "training.csv").read_text().splitlines())
     comm.Barrier()
     return code, text, {(int(row["ranks"]), row["algorithm"]): row for row in rows}

@@ -61,8 +61,8 @@ def run():
 
 def draw(folder, path):
     from matplotlib.figure import Figure
+    from support.timelines import load
 
-    from hpcdist.timeline.command import load
     from hpcdist.timeline.events import CALLS, of_kind
     from hpcdist.timeline.figure import add_legend, draw_call
 

@@ -316,7 +316,7 @@ def test_bind_failure_on_one_rank_raises_on_all_ranks(comm, memory, monkeypatch)
     with monkeypatch.context() as patch:
         if RANK == LAST:
             patch.setattr(shared_streams, "_STREAMS", {})
-            patch.setattr(shared_streams, "high_priority_stream", fails)
+            patch.setattr("hpcdist.device.cuda.CudaAccelerator.high_priority_stream", fails)
         for call in (hpcdist.plan, hpcdist.allreduce):
             with pytest.raises(AgreedError, match=f"^rank {LAST}: the buffers cannot be bound: MemoryError: no device"):
                 call(comm, memory.zeros(12), algorithm="ring")

@@ -7,6 +7,7 @@ from unittest import mock
 
 from hpcdist import algorithms
 from hpcdist.timeline.clocks import align
+from hpcdist.timeline.command import _choose, _timeline_of
 from hpcdist.timeline.events import Timeline, of_kind, since
 from hpcdist.timeline.stretches import condensed
 from hpcdist.util.recorder import RECORDER, Kind, Phase
@@ -53,3 +54,9 @@ def without_times(timeline):
     return sorted(
         (event["rank"], timeline.name_of(event), *event[["kind", "nbytes", "round"]]) for event in timeline.events
     )
+
+
+def load(path):
+    """Return the aligned timeline of the launch that `hpcdist timeline` takes."""
+    launch, _ = _choose(path)
+    return _timeline_of(launch, path)

@@ -12,10 +12,10 @@ from hpcdist.checkpoint.part import WriterResult, assemble, write_index, write_p
 from hpcdist.checkpoint.partition import LEAST, PER_NODE, Share, shares
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader, committed
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
-from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import read_rows, state_nbytes
 from hpcdist.checkpoint.tool.verify import damages
 from hpcdist.checkpoint.writer import begin, check_step, commit
+from hpcdist.util.display import Advance
 
 
 def convert(source: Checkpoint, directory: Path, writers: int, compression: str, force: bool, advance: Advance) -> Path:

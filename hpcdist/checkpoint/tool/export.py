@@ -22,9 +22,9 @@ from hpcdist.checkpoint.nested import children_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
 from hpcdist.checkpoint.state_dicts import OUTLINE, top_nodes, torch_dtypes, with_arrays_inside
 from hpcdist.checkpoint.tool import companion
-from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
+from hpcdist.util.display import Advance
 from hpcdist.util.sizes import abridged
 
 SAFETENSORS = ".safetensors"

@@ -9,9 +9,9 @@ from hpcdist.checkpoint import writer
 from hpcdist.checkpoint.fence import CleaningFence
 from hpcdist.checkpoint.reader import Checkpoint, DamagedCheckpoint, committed, read_manifest
 from hpcdist.checkpoint.tool.owner import refuse_if_owned
-from hpcdist.checkpoint.tool.progress import Bar
 from hpcdist.checkpoint.tool.rows import state_nbytes
 from hpcdist.checkpoint.tool.verify import damages
+from hpcdist.util.display import ByteProgress
 from hpcdist.util.storage import matching
 
 
@@ -89,6 +89,6 @@ def read_whole(path: Path) -> None:
         DamagedCheckpoint: The checkpoint is damaged. The first problem is reported.
     """
     checkpoint = Checkpoint(path, read_manifest(path))
-    with Bar(f"reading {path.name}", state_nbytes(checkpoint)) as shown:
-        if problem := next(damages(checkpoint, shown.add_bytes), None):
+    with ByteProgress(f"reading {path.name}", state_nbytes(checkpoint), is_main_work=True) as shown:
+        if problem := next(damages(checkpoint, shown.add), None):
             raise DamagedCheckpoint(path, problem)

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 from support.commands import run_in
+from support.timelines import load
 
-from hpcdist.timeline.command import load
 from hpcdist.timeline.events import CALLS, of_kind
 from hpcdist.timeline.summary import summarize
 from hpcdist.util.recorder import Kind

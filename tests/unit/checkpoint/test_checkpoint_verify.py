@@ -23,8 +23,8 @@ from hpcdist.checkpoint.layout import MANIFEST, STATE, directory_name, shard_nam
 from hpcdist.checkpoint.part import write_index
 from hpcdist.checkpoint.reader import Checkpoint, read_manifest
 from hpcdist.checkpoint.tool import command
-from hpcdist.checkpoint.tool.progress import Advance
 from hpcdist.checkpoint.tool.verify import damages
+from hpcdist.util.display import Advance
 
 __all__ = ["_small_pieces"]  # fixtures
 

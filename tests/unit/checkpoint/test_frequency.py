@@ -12,7 +12,7 @@ def saves(frequency, steps, begin=0):
     found = []
     for step in range(begin + 1, steps + 1):
         if frequency.due(step):
-            frequency.saved(step)
+            frequency.begin(step)
             found.append(step)
     return found
 
@@ -39,7 +39,7 @@ def test_adaptive_frequency_saves_early_to_measure_the_cost():
 def test_checkpoints_stay_within_their_budget():
     frequency = Frequency(budget=0.01)
     frequency.adapt(cost=0.5, seconds_per_step=0.3)
-    frequency.saved(100)
+    frequency.begin(100)
     assert not frequency.due(100 + 166)
     assert frequency.due(100 + 167)  # 0.5 s of 50.1 s
 

@@ -8,10 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cuda_on_host import COMPILER, Host
+from support.kernel_twins import KERNELS
 
-from hpcdist.device import register
 from hpcdist.kernels.device import CUDA
-from hpcdist.kernels.update import KERNELS
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.optimizer import clip, kernels_for, norm_of
@@ -72,7 +71,7 @@ def test_fused_kernel_matches_the_array_operations_bitwise(tmp_path: Path, weigh
     generator = np.random.default_rng(1)
     at, count = generator.normal(size=10_000).astype(np.float32), 10_000
     operations = SGD(at.copy(), momentum=0.9, weight_decay=weight_decay)
-    fused = SGD(at.copy(), momentum=0.9, weight_decay=weight_decay, on=Host(tmp_path, {"update": KERNELS}))
+    fused = SGD(at.copy(), momentum=0.9, weight_decay=weight_decay, on=Host(tmp_path, KERNELS))
     for rate in (0.1, 0.03, 1.0):
         gradient = generator.normal(size=count).astype(np.float32)
         before = gradient.copy()
@@ -83,7 +82,10 @@ def test_fused_kernel_matches_the_array_operations_bitwise(tmp_path: Path, weigh
         assert fused.buffers["velocity"].tobytes() == operations.buffers["velocity"].tobytes()
 
 
-def test_fused_kernel_is_used_only_for_cuda_float32_and_float64() -> None:
+def test_fused_kernel_is_used_only_for_cuda_float32_and_float64(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "hpcdist.optim.layers.accelerator_of", lambda array: array if isinstance(array, OnCuda) else None
+    )
     assert kernels_for(np.ones(3, np.float32)) is None
     assert kernels_for(OnCuda(np.float32)) is CUDA
     assert kernels_for(OnCuda(np.float64)) is CUDA
@@ -93,15 +95,8 @@ def test_fused_kernel_is_used_only_for_cuda_float32_and_float64() -> None:
 class OnCuda:
     """A stub for parameters on a CUDA device; it has only a dtype."""
 
-    kind = "cuda"
-
     def __init__(self, dtype: type) -> None:
         self.dtype = np.dtype(dtype)
-
-
-@pytest.fixture(autouse=True, scope="module")
-def devices() -> None:
-    register(lambda array: array if isinstance(array, OnCuda) else None)
 
 
 SHAPES = {"w1": (40, 30), "b1": (30,), "w2": (30, 7), "b2": (7,)}

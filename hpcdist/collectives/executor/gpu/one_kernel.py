@@ -23,7 +23,6 @@ from numpy.typing import NDArray
 from hpcdist.collectives.executor.lifecycle import Bound
 from hpcdist.device.accelerator import DeviceArray, Event, Stream
 from hpcdist.device.buffers import address_of
-from hpcdist.device.shared_streams import high_priority_stream
 from hpcdist.kernels import allreduce
 from hpcdist.kernels.allreduce import ABORT, MISSING, blocks_for, parts_for
 from hpcdist.kernels.device import Launch
@@ -170,7 +169,7 @@ class OneKernelProgram(Bound):
     @cached_property
     def stream(self) -> Stream:
         """The stream for `start`. Plans that all ranks start in the same order may be assigned the same one."""
-        return high_priority_stream(self.group.device)
+        return self.group.device.high_priority_stream()
 
     def _run_whole(self) -> None:
         self._enqueue()

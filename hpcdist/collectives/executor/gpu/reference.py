@@ -1,4 +1,4 @@
-"""Run a `DeviceGraph` in Python: the reference of `kernels/engine/graph.c`, and the fallback. It takes any backend."""
+"""Run a `DeviceGraph` in Python: the reference of `kernels/engine/graph.c`, and the fallback."""
 
 from __future__ import annotations
 

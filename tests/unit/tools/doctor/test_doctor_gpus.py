@@ -1,6 +1,7 @@
 """The doctor's GPU checks: the probe process on host memory, and the evaluation of devices."""
 
 import pytest
+from support.probe_memory import HOST
 
 from hpcdist.device import cuda_aware
 from hpcdist.device.driver import Devices
@@ -24,7 +25,7 @@ def right(x): return True
 
 
 def test_probe_succeeds_on_host_memory():
-    assert aware.run(aware.HOST) == Verdict(True, "messages of 8 B to 16 MiB arrived intact")
+    assert aware.run(HOST) == Verdict(True, "messages of 8 B to 16 MiB arrived intact")
 
 
 def test_probe_crash_means_mpi_is_not_cuda_aware():
@@ -34,7 +35,7 @@ def test_probe_crash_means_mpi_is_not_cuda_aware():
 
 
 def test_probe_data_corruption_means_mpi_is_not_cuda_aware():
-    verdict = aware.run(aware.HOST + "def right(x): return any(x is sent for sent, _ in pairs)")
+    verdict = aware.run(HOST + "def right(x): return any(x is sent for sent, _ in pairs)")
     assert verdict == Verdict(False, "the received data was corrupted")
 
 
@@ -45,7 +46,7 @@ def test_probe_that_exits_before_sending_is_inconclusive():
 
 
 def test_python_error_after_sending_does_not_blame_mpi():
-    verdict = aware.run(aware.HOST + "def right(x): return any(x is sent for sent, _ in pairs) or 1 / 0")
+    verdict = aware.run(HOST + "def right(x): return any(x is sent for sent, _ in pairs) or 1 / 0")
     assert verdict == Verdict(None, "failed outside MPI: ZeroDivisionError: division by zero")
 
 
@@ -66,7 +67,7 @@ def ready():
 
 
 def test_each_collective_is_probed_although_another_crashes():
-    works = aware.run_collectives(aware.HOST + CRASHES_IN_REDUCE, cuda_aware.COLLECTIVES)
+    works = aware.run_collectives(HOST + CRASHES_IN_REDUCE, cuda_aware.COLLECTIVES)
     assert works == {name: name != "reduce" for name in cuda_aware.COLLECTIVES}
     assert aware.judge_collectives(works).found == "device memory fails in reduce"
 
