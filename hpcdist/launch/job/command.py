@@ -36,8 +36,10 @@ class _JobCommand(click.Command):
         try:
             return super().parse_args(ctx, args)
         except (click.NoSuchOption, click.BadParameter) as error:
+            # For an unknown option, click would suggest one that only has a similar name.
+            problem = error.message if isinstance(error, click.NoSuchOption) else error.format_message()
             raise click.UsageError(
-                f"{error.format_message()} If your job script passes this, replace the script with a copy of this "
+                f"{problem} If your job script passes this, replace the script with a copy of this "
                 "release's jobscripts/job.sbatch, and submit it as `sbatch job.sbatch PROGRAM ARGUMENTS`.",
                 ctx,
             ) from None

@@ -1,6 +1,9 @@
 """A model gets its data as it did in training, and is tested on all of another source."""
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import h5py
@@ -43,6 +46,20 @@ def test_a_run_keeps_the_text_encoding_of_its_table():
     write_towns("t.csv", "utf-8")
     assert scores("t.csv") == own
     assert "resumed from" in hpcdist("train --resume auto --epochs 3")
+
+
+@pytest.mark.parametrize("command", ["train --resume auto --epochs 2", "evaluate run"])
+def test_another_text_encoding_for_the_same_table_is_named(command):
+    write_towns("t.csv", "cp1250")
+    hpcdist(f"{TRAIN} --data t.csv --encoding cp1250")
+    assert "has read t.csv as cp1250, not as cp1252" in hpcdist(f"{command} --encoding cp1252", code=2)
+
+
+def test_names_are_escaped_for_a_terminal_that_lacks_their_letters():
+    write_towns("t.csv", "utf-8")
+    command = [sys.executable, "-m", "hpcdist", *TRAIN.split(), "--data", "t.csv", "--dry-run"]
+    output = subprocess.check_output(command, env=os.environ | {"PYTHONIOENCODING": "ascii"}, text=True)
+    assert r"Gda\u0144sk" in output
 
 
 def test_another_table_does_not_inherit_the_text_encoding():

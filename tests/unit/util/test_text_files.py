@@ -27,6 +27,12 @@ def test_a_mark_decides_the_encoding(saved, encoding):
         assert (reader.line, reader.encoding) == (5, encoding)
 
 
+@pytest.mark.parametrize("encoding", ["utf-32", "utf-32-be", "utf-16-le", "cp1250", "iso8859-2"])
+def test_a_named_encoding_is_read(saved, encoding):
+    with closing(TextReader(saved("Łódź\r\nb".encode(encoding)), encoding)) as reader:
+        assert [*reader] == ["Łódź\n", "b"]
+
+
 @pytest.mark.parametrize("content", [b"", b"a", b"\n", b"\xef\xbb\xbf"])
 def test_short_files_are_read(saved, content):
     assert text_files.read_text(saved(content)) == content.decode("utf-8-sig")
