@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import atexit
 import builtins
+import ctypes
 import io
+import logging
 import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
+
+logger = logging.getLogger(__name__)
 
 # Standard modules hold the program's objects, so only those are kept that functions such as `pickle.dumps` import.
 PACKAGES = ("hpcdist", "numpy", "msgspec", "array", "atexit", "builtins", "copyreg", "re")
@@ -32,6 +36,17 @@ def finish_work(directory: str | None = None) -> None:
     for finish, target in UNFINISHED.copy().items():
         if directory in (None, target):
             finish()
+
+
+def fail_at_exit(message: str) -> None:
+    """Log the error `message` now, and make this process exit with code 1 when it ends. This makes no MPI calls.
+
+    Python ignores the exceptions of exit handlers, so the C library changes the code, after all of those handlers and
+    MPI_Finalize. It also replaces the code of `sys.exit`: `STOPPED` would tell a job script that the work is saved.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc.exit, ctypes.c_void_p(1), None)  # the nested `exit` runs the remaining C handlers
+    logger.error("hpcdist: %s", message)
 
 
 @atexit.register
