@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import importlib
 import os
+import sys
 from array import array
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
@@ -30,6 +31,8 @@ _COMPILING = Lock()  # NVRTC fails if several threads use it for the first time 
 
 THREADS = 256  # threads per block; must match numbers.cuh
 MAX_BLOCKS = 16384  # grid size limit, several times what a GPU runs at once; grid-stride loops cover the rest
+
+NEEDS_NVIDIA = "hpcdist's GPU kernels need an NVIDIA GPU; on AMD's, only hpcdist.explicit and checkpoints work"
 
 
 class Device(Protocol):
@@ -172,9 +175,16 @@ def cupy_with_gpu() -> Any:
     return cupy
 
 
+def is_amd() -> bool:
+    """Return whether the program has imported CuPy's build for AMD GPUs."""
+    return bool(getattr(sys.modules.get("cupy.cuda.runtime"), "is_hip", False))
+
+
 @cache
 def _module(source: str, only: str = "") -> Any:
     """Compile `<source>.cu`, or its kernel named `only`, into a CuPy module. CuPy also caches the result on disk."""
+    if is_amd():
+        raise RuntimeError(NEEDS_NVIDIA)
     selection = f"#define ONLY {only.replace('_', ', ')}\n#define ONLY_{only.partition('_')[0]}\n" if only else ""
     code = selection + (FOLDER / f"{source}.cu").read_text()
     return cupy_with_gpu().RawModule(code=code, options=compiler_options())

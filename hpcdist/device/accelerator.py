@@ -182,7 +182,10 @@ def use_rank_gpu(number: int | None = None) -> None:
     if number is not None and number != _BOUND_GPU.number:
         from hpcdist.device import driver
 
-        driver.bind_thread(number)
+        if driver.is_usable():
+            driver.bind_thread(number)
+        else:
+            sys.modules["cupy"].cuda.Device(number).use()
         _BOUND_GPU.number = number
 
 

@@ -16,9 +16,12 @@ from itertools import permutations
 from pathlib import Path
 from types import SimpleNamespace
 
+from hpcdist.kernels.device import is_amd
+
 LIBRARY = "libcuda.so.1"
 FILES = Path("/proc/driver/nvidia")
 NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visible to this process
+INVALID_VALUE = 1  # in a query about an address: the driver does not know it
 
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
@@ -40,6 +43,15 @@ class Devices:
     bus_ids: tuple[str, ...]
     peers: frozenset[tuple[int, int]] = frozenset()
     selected: int | None = None
+
+
+def is_usable() -> bool:
+    """Return whether NVIDIA's driver serves the program's GPUs. Otherwise, only CuPy's portable interface does."""
+    try:
+        _library()
+    except OSError:
+        return False
+    return not is_amd()
 
 
 def gpus_present() -> bool:
@@ -140,7 +152,11 @@ def sharing_test() -> Callable[[int], bool]:
 
 def unshareable(address: int) -> str | None:
     """Return a description of the memory type at `address` if CUDA IPC cannot share it, otherwise None."""
-    if _attribute(address, IS_LEGACY_CUDA_IPC_CAPABLE):
+    is_capable = ctypes.c_int()
+    query = _library().cuPointerGetAttribute
+    if query(ctypes.byref(is_capable), IS_LEGACY_CUDA_IPC_CAPABLE, ctypes.c_uint64(address)) == INVALID_VALUE:
+        return "system memory"
+    if is_capable.value:
         return None
     if _attribute(address, IS_MANAGED):
         return "managed memory"

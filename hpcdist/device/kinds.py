@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from hpcdist.device.accelerator import Accelerator
 from hpcdist.device.host import CPU, Host
+from hpcdist.kernels.device import NEEDS_NVIDIA, is_amd
 
 Device = Accelerator | Host
 
@@ -13,7 +14,10 @@ Device = Accelerator | Host
 def _cuda() -> Accelerator:
     from hpcdist.device.local import choose  # imported late, so that CPU-only runs never load the CUDA backend
 
-    return choose()
+    device = choose()
+    if is_amd():
+        raise RuntimeError(f"{NEEDS_NVIDIA}. Use --device cpu")
+    return device
 
 
 KINDS: dict[str, Callable[[], Device]] = {CPU: Host, "cuda": _cuda}  # device type -> factory for this rank's device

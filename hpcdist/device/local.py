@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from hpcdist.device.cuda import CudaAccelerator, accelerator
-from hpcdist.kernels.device import cupy_with_gpu
+from hpcdist.kernels.device import cupy_with_gpu, is_amd
 from hpcdist.util.launcher_variables import local_rank
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -31,7 +31,7 @@ def choose(environment: MutableMapping[str, str] = os.environ) -> CudaAccelerato
     keep_own_instance(environment, rank)
     cupy = _cupy(environment)
     count = cupy.cuda.runtime.getDeviceCount()
-    if problem := missing(environment, count):
+    if not is_amd() and (problem := missing(environment, count)):  # AMD's own variables outrank CUDA's
         raise RuntimeError(problem)
     number = chosen(environment, rank, count)
     cupy.cuda.Device(number).use()

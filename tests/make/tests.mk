@@ -105,14 +105,14 @@ test-cupy: $(CUPY)/.emulated
 	$(if $(TESTS),,set -e; export HPCDIST_TEST_MATRIX=declared; $(call emulated,6,gpu_sample,0); $(call emulated,7,gpu_sample,0 1))
 
 # With AWARE_PML=ob1, Open MPI's own CUDA support moves the data. With ucx, UCX's does.
-# As in docs/gpu.md, conda's UCX gets UCX_MEMTYPE_CACHE=n: it cannot hook allocations without CUDA 13's runtime.
+# As in docs/gpu.md, conda's UCX runs without its two caches: it has no hooks without CUDA 13's runtime.
 AWARE_PML   ?= ob1
 AWARE_SIZES ?= 2
 AWARE_MARKS ?= gpu_sample
 AWARE_MPI = MPI4PY_LIBMPI=$(abspath $(AWARE))/lib/libmpi.so.40 LD_LIBRARY_PATH=$(abspath $(CUPY))/cuda-emulation \
     OMPI_MCA_opal_cuda_support=true OMPI_MCA_pml=$(AWARE_PML) OMPI_MCA_btl=self,smcuda,sm,tcp OMPI_MCA_coll=^ucc \
     OMPI_MCA_opal_common_ucx_tls=any OMPI_MCA_opal_common_ucx_devices=any \
-    OMPI_MCA_osc=^ucx UCX_MEMTYPE_CACHE=n EMULATION_SEED=$(SEED)
+    OMPI_MCA_osc=^ucx UCX_MEMTYPE_CACHE=n UCX_RCACHE_ENABLE=n EMULATION_SEED=$(SEED)
 test-cuda-aware: $(CUPY)/.emulated $(AWARE)/.installed
 	set -e; for n in $(AWARE_SIZES); do echo "== tests/gpu on $$n ranks, with a CUDA-aware MPI"; \
 	    $(AWARE_MPI) timeout -k 10 7200 $(CUPY)/bin/hpcdist run -n $$n -- \
