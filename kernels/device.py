@@ -177,7 +177,8 @@ def cupy_with_gpu() -> Any:
 
 def is_amd() -> bool:
     """Return whether the program has imported CuPy's build for AMD GPUs."""
-    return bool(getattr(sys.modules.get("cupy.cuda.runtime"), "is_hip", False))
+    cuda = getattr(sys.modules.get("cupy"), "cuda", None)
+    return cuda is not None and bool(cuda.runtime.is_hip)
 
 
 @cache

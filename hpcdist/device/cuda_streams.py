@@ -24,6 +24,12 @@ _SPARE_EVENTS: defaultdict[int, list[Any]] = defaultdict(list)  # by GPU
 _EVENTS: list[Any] = []
 
 
+def is_system_memory(array: Any) -> bool:
+    """Return whether a CuPy array comes from `malloc_system`. A copy reads that at once, not in its stream's order."""
+    memory = array.data.mem
+    return getattr(memory, "identity", type(memory).__name__) == "SystemMemory"  # a pool's block names its origin
+
+
 class CudaEvent:
     """A CUDA event with timing disabled. Once nothing refers to it, `raw` goes to the list `spare`, if there is one."""
 
@@ -122,6 +128,8 @@ class CudaStream:
             runtime = self._runtime
             target_ptr = self._address("target", target)
             source_ptr = self._address("source", source)
+            if not isinstance(source, np.ndarray) and is_system_memory(source):
+                self.raw.synchronize()
             self._on_gpu(
                 runtime.memcpyAsync, target_ptr, source_ptr, target.nbytes, runtime.memcpyDefault, self._handle
             )

@@ -22,6 +22,7 @@ LIBRARY = "libcuda.so.1"
 FILES = Path("/proc/driver/nvidia")
 NO_DEVICE = "CUDA_ERROR_NO_DEVICE"  # the driver is loaded, but no GPU is visible to this process
 INVALID_VALUE = 1  # in a query about an address: the driver does not know it
+SYSTEM_MEMORY = "system memory"
 
 # CUpointer_attribute
 BUFFER_ID, IS_MANAGED, IS_LEGACY_CUDA_IPC_CAPABLE, MEMPOOL_HANDLE = 7, 8, 10, 17
@@ -155,7 +156,7 @@ def unshareable(address: int) -> str | None:
     is_capable = ctypes.c_int()
     query = _library().cuPointerGetAttribute
     if query(ctypes.byref(is_capable), IS_LEGACY_CUDA_IPC_CAPABLE, ctypes.c_uint64(address)) == INVALID_VALUE:
-        return "system memory"
+        return SYSTEM_MEMORY
     if is_capable.value:
         return None
     if _attribute(address, IS_MANAGED):

@@ -14,6 +14,7 @@ from support.train_folders import shared
 
 import hpcdist
 from hpcdist import explicit
+from hpcdist.checkpoint import Store
 from hpcdist.device import cuda_aware
 from hpcdist.mpi import library
 from hpcdist.sweep.paths import Paths
@@ -74,6 +75,44 @@ def test_explicit_takes_any_mpi_if_it_sends_no_device_memory(comm, unprobed, mon
     assert explicit.allreduce(comm, cupy.ones(0)).size == 0
     with cupy.cuda.using_allocator(cupy.cuda.malloc_managed):
         assert explicit.allreduce(comm, cupy.ones(4)).tolist() == [comm.size] * 4
+
+
+@needs_aware_mpi
+@pytest.mark.gpu_sample
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_explicit_keeps_stream_ordered_memory_from_mpi(comm, gpu, known_awareness, algorithm):
+    class Checking(MPI.Intracomm):
+        def Sendrecv(self, sendbuf, dest, sendtag, recvbuf, *others):
+            assert not any(gpu.unshareable(each) for each in (sendbuf, recvbuf) if not isinstance(each, np.ndarray))
+            super().Sendrecv(sendbuf, dest, sendtag, recvbuf, *others)
+
+    cupy = gpus.cupy
+    with gpus.new_stream(), cupy.cuda.using_allocator(cupy.cuda.malloc_async):
+        sums = explicit.allreduce(Checking(comm), cupy.arange(1001.0), algorithm)
+        assert sums.tolist() == (comm.size * np.arange(1001)).tolist()
+
+
+@cuda_emulation.only  # most GPUs cannot read such memory
+@pytest.mark.gpu_sample
+def test_system_memory_is_summed_and_saved_after_its_kernels_but_takes_no_plan(comm, gpu, memory, shared):
+    cupy = gpus.cupy
+    with cupy.cuda.using_allocator(cupy.cuda.MemoryPool(cupy.cuda.memory.malloc_system).malloc):
+        x, y = cupy.ones(1024, np.float32), cupy.ones(7, np.float32)
+    with pytest.raises(hpcdist.ArgumentError, match=r"system memory.*cupy.cuda.MemoryPool\(\)"):
+        hpcdist.plan(comm, x, algorithm="ring")
+    for value, arrays in enumerate((x, x, [x, y], [x, y]), 2):
+        gpus.slow(gpu.current(), 0.02)
+        x.fill(value)
+        hpcdist.allreduce(comm, arrays, algorithm="ring")
+        gpu.current().record().wait()
+        assert set(x.tolist()) == {value * comm.size}
+    with Store(comm, shared) as store:
+        gpus.slow(gpu.current(), 0.02)
+        x.fill(-1)
+        store.save(1, {"x": x}, {}, wait=True)
+        state = {"x": np.zeros(1024, np.float32)}
+        store.restore_newest(state)
+    assert set(state["x"]) == {-1}
 
 
 def test_a_dict_of_host_and_device_arrays_is_reduced(comm, memory):

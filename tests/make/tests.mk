@@ -100,8 +100,8 @@ emulated = for aware in $(3); do echo "== tests/gpu on $(1) ranks, EMULATED_CUDA
 test-cupy: export EMULATED_GPUS ?= $(if $(filter 3,$(SAMPLE)),1,4)
 test-cupy: $(CUPY)/.emulated
 	set -e; $(call emulated,2,gpu_sample,0)
-	$(if $(TESTS),,$(CUPY)/bin/$(GPU_TESTS) --numprocesses 2 -k "test_sgd_examples or gpu_programs" \
-	    tests/gpu/test_sgd_examples.py tests/jobs/test_pages.py)
+	$(if $(TESTS),,$(CUPY)/bin/$(GPU_TESTS) --numprocesses 2 -k "test_sgd_examples or stale_ucx or gpu_programs" \
+	    tests/gpu/test_sgd_examples.py tests/gpu/test_stale_ucx_cache.py tests/jobs/test_pages.py)
 	$(if $(TESTS),,set -e; export HPCDIST_TEST_MATRIX=declared; $(call emulated,6,gpu_sample,0); $(call emulated,7,gpu_sample,0 1))
 
 # With AWARE_PML=ob1, Open MPI's own CUDA support moves the data. With ucx, UCX's does.

@@ -49,13 +49,16 @@ def test_only_the_flag_selects_the_wheels_ucx(dry_run):
     assert "the UCX wheel" in Network(TCP, idle_ports={"mlx5_0:1": "InfiniBand"}).remedy
 
 
+NO_CACHES = {"UCX_MEMTYPE_CACHE": "no", "UCX_RCACHE_ENABLE": "n"}
+
+
 @pytest.mark.parametrize(
     ("variables", "step"),
     [
-        ({}, "Export OMPI_MCA_opal_cuda_support=true UCX_MEMTYPE_CACHE=n;"),
-        ({"OMPI_MCA_opal_cuda_support": "1"}, "Export UCX_MEMTYPE_CACHE=n;"),
-        ({"OMPI_MCA_opal_cuda_support": "True", "UCX_MEMTYPE_CACHE": "no"}, "check that CuPy works"),
-        ({"OMPI_MCA_opal_cuda_support": "1", "UCX_MEMTYPE_CACHE": "n", "UCX_TLS": "rc"}, "UCX_TLS=rc allows cuda_copy"),
+        ({}, "Export OMPI_MCA_opal_cuda_support=true UCX_MEMTYPE_CACHE=n UCX_RCACHE_ENABLE=n;"),
+        ({"OMPI_MCA_opal_cuda_support": "1", "UCX_MEMTYPE_CACHE": "n"}, "Export UCX_RCACHE_ENABLE=n;"),
+        ({"OMPI_MCA_opal_cuda_support": "True", **NO_CACHES}, "check that CuPy works"),
+        ({"OMPI_MCA_opal_cuda_support": "1", **NO_CACHES, "UCX_TLS": "rc"}, "UCX_TLS=rc allows cuda_copy"),
     ],
 )
 def test_under_condas_open_mpi_the_advice_has_only_the_missing_steps(monkeypatch, tmp_path, variables, step):

@@ -131,6 +131,8 @@ def test_two_mpi_libraries_in_one_process_are_a_failure():
     [
         ("/usr/lib/libmpi.so.40.30.7", True),
         ("/opt/cray/libmpi_gnu_123.so.12.0.0", True),
+        *((f"/opt/cray/libmpi_{compiler}.so.12", True) for compiler in ("gnu", "nvidia", "amd", "intel", "aocc")),
+        ("/opt/cray/libmpifort_gnu.so.12", False),
         ("/usr/lib/libmpich.so.12", True),
         ("/usr/lib/libmpi_mpifh.so.40", False),
         ("/usr/lib/libmpi_cxx.so.40", False),
