@@ -58,15 +58,15 @@ class Copy:
         self._new_folders += takewhile(lambda folder: not exists(folder), self._absolute.parents)
         make_folder(self.path.parent)
 
-    def write(self, contents: Contents, source: Path) -> None:
-        """Write the file, with the permissions of its `source`, or raise `NoCopyError` if there is no space."""
+    def write(self, contents: Contents) -> None:
+        """Write the file, which only its owner may read, or raise `NoCopyError` if there is no space."""
         folder = self.path.parent
         nbytes = contents.layout.nbytes
         self._delete_file()  # of an attempt that met an outage
         if 2 * nbytes > (free := shutil.disk_usage(folder).free):  # the checkpoints may need the same space
             raise NoCopyError(f"a copy takes {format_bytes(nbytes)} of the {format_bytes(free)} free in {folder}")
         try:
-            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, source.stat().st_mode & 0o666 | 0o600)
+            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
             with suppress(OSError):  # without locks, no other launch can take the file for abandoned either
                 acquired(self._descriptor, folder)
             with open(self._descriptor, "wb", closefd=False) as file:

@@ -51,7 +51,7 @@ def read_from_copy(
         if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
             raise NoCopyError(excess)
         data.block = data.window = 1
-        copy = _written(comm, data.path, lambda: contents, folder, check_folder)
+        copy = _written(comm, lambda: contents, folder, check_folder)
     except NoCopyError as error:
         if comm.rank == 0:
             _warn_of_no_copy(data.path, data.harm(is_fully_shuffled), str(error), data.is_regression)
@@ -71,7 +71,7 @@ def open_imported(
     if folder is None:
         return on_all(comm, lambda: ImportedDataset(source, options))
     try:
-        copy = _written(comm, source, partial(_import, source, options), folder, check_folder)
+        copy = _written(comm, partial(_import, source, options), folder, check_folder)
     except NoCopyError as error:
         data = on_all(comm, lambda: ImportedDataset(source, options))
         if comm.rank == 0:
@@ -108,9 +108,7 @@ def _import(source: Path, options: TableOptions) -> Contents:
     return contents
 
 
-def _written(
-    comm: MPI.Intracomm, source: Path, contents: Callable[[], Contents], folder: Path, check_folder: FolderCheck
-) -> Copy:
+def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path, check_folder: FolderCheck) -> Copy:
     """Write rank 0's `contents` into `folder`. Return the copy once all ranks see it, or raise `NoCopyError` on all."""
     if refusal := next(filter(None, comm.allgather(_refusal(check_folder, folder))), ""):
         raise NoCopyError(refusal)
@@ -120,7 +118,7 @@ def _written(
         _on_root(comm, copy.prepare)
         if outsiders_of(comm, folder, topology_of(comm)):
             raise unshared
-        _on_root(comm, lambda: copy.write(contents(), source))
+        _on_root(comm, lambda: copy.write(contents()))
         if not all(comm.allgather(on_all(comm, lambda: _sees(copy.path)))):
             raise unshared
     except BaseException:

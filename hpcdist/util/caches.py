@@ -1,4 +1,4 @@
-"""The per-user cache directory, and the check that no other user could have written a cached file."""
+"""The user's private cache directory, and the check that no other user could have written a cached file."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from pathlib import Path
 from hpcdist.util.atomic_files import new_draft
 from hpcdist.util.attribute_cache import refresh_name
 from hpcdist.util.launcher_variables import world_rank
-from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, patiently, poll_intervals, retried
+from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, make_folder, patiently, poll_intervals, retried
 
 logger = logging.getLogger(__name__)
 
 WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
+OF_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 CUPY_CACHE = "CUPY_CACHE_DIR"
 LOCK_TIMEOUT = 10.0  # seconds; a lock covers one rename, and a killed job leaves it behind
 _substitute: ContextVar[Path | None] = ContextVar("substitute_cache", default=None)
@@ -68,9 +69,11 @@ def is_trusted(status: os.stat_result) -> bool:
 
 
 def protect(path: Path) -> None:
-    """Remove the write permission that the umask may have given other users on a new file or directory."""
+    """Remove all permissions of other users from a file or directory, if this user owns it."""
     with suppress(OSError):  # on a file system without permissions, the file is simply not used again
-        patiently(lambda: path.chmod(stat.S_IMODE(path.stat().st_mode) & ~WRITABLE_BY_OTHERS))
+        status = patiently(path.stat)
+        if status.st_uid == os.geteuid() and status.st_mode & OF_OTHERS:
+            patiently(lambda: path.chmod(stat.S_IMODE(status.st_mode) & ~OF_OTHERS))
 
 
 @retried
@@ -85,14 +88,17 @@ def cached_file(path: Path, make: Callable[[Path], object], is_intact: Callable[
     """Return `path`, after creating it if it is missing, is damaged, or another user could have written it.
 
     `make` writes the file that it is given. If several jobs do so at once, the first to finish wins, because replacing
-    a file on NFS breaks the handles of its readers.
+    a file on NFS breaks the handles of its readers. The file and its folder are made private, also if they exist.
     """
 
     def is_usable() -> bool:
         status = _status(path)
         return bool(status and is_trusted(status) and is_intact(path))
 
+    patiently(lambda: make_folder(path.parent))
+    protect(path.parent)  # first, because `make` creates its files with the umask
     if is_usable():
+        protect(path)
         return path
     if (status := _status(path)) and not is_trusted(status):
         logger.warning("hpcdist: creating %s again, because another user could have written it", path)

@@ -75,10 +75,10 @@ def test_a_copy_lies_beside_the_checkpoints_while_its_launch_lasts(seen, names):
 @pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
 def test_an_error_deletes_the_copy(monkeypatch, names, error):
     def fail(*arguments):
-        assert stored_copies()[0].stat().st_mode & 0o777 == 0o600, "it must be as private as its source"
+        assert stored_copies()[0].stat().st_mode & 0o777 == 0o600, "it must be private, unlike its source"
         raise error
 
-    write(names=names, **GZIP).chmod(0o600)
+    write(names=names, **GZIP).chmod(0o644)
     monkeypatch.setattr(Reporter, "log", fail)
     with pytest.raises(error):
         run.train(MPI.COMM_SELF, {"data": "data.h5", "out": "run", "model": "softmax", "batch": 30})
@@ -127,7 +127,7 @@ def test_a_launch_deletes_the_copy_of_a_killed_one_but_not_of_a_live_one():
     checkpoints = Path("run/checkpoints")
     live = copies.Copy(copies.new_path(checkpoints))
     live.prepare()
-    live.write(importing.Contents({"x": np.zeros(3)}, {}), Path("data.h5"))
+    live.write(importing.Contents({"x": np.zeros(3)}, {}))
     shutil.copy(live.path, copies.new_path(checkpoints))
     train()
     assert stored_copies() == [live.path]
