@@ -1,4 +1,4 @@
-"""The connection between a client process and the controller. It carries pickles, so it must be authenticated first.
+"""The connection between a client process and the controller. It carries pickles, so each message is signed.
 
 A request is a tuple (name, reply number, dropped arrays, *arguments). If the reply number is not 0, the controller
 answers with (reply number, result, exception). Clients number their arrays and programs themselves, so that a call
@@ -7,19 +7,25 @@ needs no reply.
 
 from __future__ import annotations
 
+import hmac
 import pickle
 import select
 import socket
-from collections import deque
 from contextlib import suppress
-from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
-from hpcdist.util.listener import keep_alive
+from hpcdist.util.listener import Connection, keep_alive, pieces_of, receive_message, signed_record
 
-VERSION = 2  # of this protocol
-LENGTH = Struct("<Q")  # precedes each message
-LARGE = 1 << 14  # bytes from which a message is not copied to join it to its length
+VERSION = 3  # of this protocol
+
+
+class _Outgoing(NamedTuple):
+    """What remains to be sent. It is replaced as a whole, so that a `KeyboardInterrupt` leaves it consistent."""
+
+    sent: hmac.HMAC  # includes `record`
+    record: bytes
+    counts: list[int]  # of the bytes in each write of `record` so far
+    pieces: list[memoryview]  # not signed yet
 
 
 class Channel:
@@ -30,11 +36,11 @@ class Channel:
         bytes_sent: Their total size.
     """
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: Connection) -> None:
         connection.settimeout(None)
         keep_alive(connection)
         self._socket, self.fileno = connection, connection.fileno
-        self._outgoing: deque[tuple[bytes, list[int]]] = deque()  # each with the byte counts of its writes so far
+        self._outgoing = _Outgoing(connection.sent, b"", [], [])
         self.messages_sent = self.bytes_sent = 0
 
     def send(self, message: object) -> None:
@@ -42,15 +48,18 @@ class Channel:
 
         After a `KeyboardInterrupt`, the next call first sends the rest of the interrupted message.
         """
-        content, outgoing = pickle.dumps(message, pickle.HIGHEST_PROTOCOL), self._outgoing
-        length = LENGTH.pack(len(content))
-        outgoing.extend([(length + content, [])] if len(content) < LARGE else [(length, []), (content, [])])
-        while outgoing:
-            part, counts = outgoing[0]
-            while (done := sum(counts)) < len(part):
+        content = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+        sent, record, counts, pieces = self._outgoing
+        self._outgoing = _Outgoing(sent, record, counts, [*pieces, *pieces_of(content)])
+        while True:
+            sent, record, counts, pieces = self._outgoing
+            while (done := sum(counts)) < len(record):
                 # One call into C both writes and records the count, so no signal handler can raise in between.
-                counts.extend(map(self._socket.send, [memoryview(part)[done:]]))
-            outgoing.popleft()
+                counts.extend(map(self._socket.send, [memoryview(record)[done:]]))
+            if not pieces:
+                break
+            sent = sent.copy()
+            self._outgoing = _Outgoing(sent, signed_record(sent, pieces[0]), [], pieces[1:])
         self.messages_sent += 1
         self.bytes_sent += len(content)
 
@@ -61,16 +70,8 @@ class Channel:
         return bool(readable.poll(1e3 * seconds))
 
     def receive(self) -> Any:
-        """Return the next object. Raise an `OSError` if the connection has ended."""
-        return pickle.loads(self._read(*LENGTH.unpack(self._read(LENGTH.size))))
-
-    def _read(self, nbytes: int) -> bytearray:
-        content, done = bytearray(nbytes), 0
-        while done < nbytes:
-            if not (count := self._socket.recv_into(memoryview(content)[done:])):
-                raise ConnectionResetError("the connection has ended")
-            done += count
-        return content
+        """Return the next object. Raise an `OSError` if the connection has ended or a signature is wrong."""
+        return pickle.loads(receive_message(self._socket))
 
     def disconnect(self) -> None:
         """End the connection, which wakes any thread that is blocked on it."""

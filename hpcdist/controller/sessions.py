@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import select
-import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from hpcdist.controller.runs import RegisteredProgram
 from hpcdist.controller.trace import Program, Spec
 from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.errors import ArgumentError, HostError
+from hpcdist.util.listener import Connection
 
 logger = logging.getLogger(__name__)
 
@@ -190,7 +190,7 @@ class Sessions:
             if not self._watcher.ident and not self._closed:
                 self._watcher.start()
 
-    def serve(self, connection: socket.socket) -> None:
+    def serve(self, connection: Connection) -> None:
         """Serve an authenticated connection in the calling thread, until it ends."""
         self.start()
         session = Session(self._dispatcher, Channel(connection))

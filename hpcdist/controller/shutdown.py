@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from hpcdist.controller.attach import STOP_LIMIT
-from hpcdist.util.listener import write
+from hpcdist.util.listener import Connection, write
 from hpcdist.util.watchdog import WATCHDOG
 
 logger = logging.getLogger(__name__)
@@ -24,10 +23,10 @@ class Shutdown:
 
     def __init__(self, stop: threading.Event | None) -> None:
         self._stop, self._lock = stop, threading.Lock()
-        self._waiting: list[socket.socket] = []
+        self._waiting: list[Connection] = []
         self._reply = None if stop else "this controller is not a service: it ends when its client program does."
 
-    def request(self, connection: socket.socket) -> None:
+    def request(self, connection: Connection) -> None:
         """Take over the connection of a stop request."""
         with self._lock:
             self._waiting.append(connection)

@@ -28,8 +28,8 @@ from hpcdist.launch.restarts.reports import report_cause
 from hpcdist.mpi import deadlock
 from hpcdist.mpi.collective_errors import format_ranks, on_all
 from hpcdist.util.deadlines import map_within
-from hpcdist.util.launcher_variables import from_launcher
-from hpcdist.util.listener import Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
+from hpcdist.util.launcher_variables import from_launcher, local_size
+from hpcdist.util.listener import Connection, Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
 from hpcdist.util.recorder import RECORDER
 from hpcdist.util.shutdown import finish_work
 from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, current_frames, timeout
@@ -113,10 +113,12 @@ class OutOfBand:
     Attributes:
         known: Contact information of every rank that this process has worked with, by world rank.
         tolerates_failures: Whether the job continues after the loss of a rank.
+        on_one_host: Whether all ranks of the job are on this host, or None to ask the launcher.
     """
 
     def __init__(self) -> None:
         self.tolerates_failures = False
+        self.on_one_host: bool | None = None
         self.known: dict[int, Peer] = {}
         self._secret = os.urandom(32).hex()
         self._rank: int | None = None
@@ -129,7 +131,8 @@ class OutOfBand:
     def _listener(self) -> Listener:
         atexit.register(self.close)
         self._process = os.getpid()
-        return Listener(bytes.fromhex(self._secret), self._greet)
+        on_one_host = _is_launched_on_one_host() if self.on_one_host is None else self.on_one_host
+        return Listener(bytes.fromhex(self._secret), self._greet, on_one_host)
 
     def close(self) -> None:
         """Wait for this rank's saves, then close its port. A live process with a closed port counts as finished."""
@@ -137,7 +140,7 @@ class OutOfBand:
         if os.getpid() == self._process:  # a forked child must leave its parent's port open
             self._listener.close()
 
-    def _greet(self, question: JsonRequest, connection: socket.socket) -> None:
+    def _greet(self, question: JsonRequest, connection: Connection) -> None:
         with connection:
             write(connection, self.answer(**question))
 
@@ -435,6 +438,17 @@ class OutOfBand:
                 outcome = "cannot be killed: it is no longer stopped, or no other rank is on its host"
             text += f"; rank {peer.rank} {outcome}"
         return text
+
+
+def _is_launched_on_one_host() -> bool:
+    """Return whether the whole job is known to be on this host, without communicating or starting MPI."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    size = mpi.COMM_WORLD.size if mpi and mpi.Is_initialized() and not mpi.Is_finalized() else 0
+    if size > 1:
+        return size == local_size(os.environ)
+    if "WORLD_SIZE" in os.environ:  # the processes of a PyTorch job need not be ranks of one MPI job
+        return os.environ["WORLD_SIZE"] == os.environ.get("LOCAL_WORLD_SIZE", "1")
+    return size == 1
 
 
 def _space() -> str:

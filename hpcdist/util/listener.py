@@ -1,7 +1,8 @@
 """Authenticated TCP connections between processes that share a secret.
 
 Both sides authenticate with an HMAC-SHA256 challenge-response before a request is read. The secret is never sent.
-Traffic is not encrypted, so use these connections only on a trusted cluster network.
+All later messages are signed, but not encrypted. Each direction of each connection has its own key, and a signature
+covers everything that was sent before it, so a message that is changed, repeated, left out or reordered is refused.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from struct import Struct
 from typing import Any, NamedTuple
 
-from hpcdist.util.host.interfaces import addresses, chosen_address, tcp_server
+from hpcdist.util.host.interfaces import LOOPBACK, addresses, chosen_address, family_of, own_address
 
 LIMIT = 10.0  # default timeout in seconds for authentication and for a reply
-LONGEST = 1 << 20  # maximum size of a request or reply, in bytes
+RECORD = 1 << 18  # bytes of a message that are signed at once, so that the two sides hash concurrently
 MAX_HANDSHAKES = 128  # connections that may be open at once without having authenticated and sent a request
 GRACE = 0.5  # seconds after which such a connection gives way to a new one, if there are `MAX_HANDSHAKES`
 NONCE = 32  # size in bytes of a nonce, and of an HMAC-SHA256 digest
@@ -39,7 +40,7 @@ class Contact(NamedTuple):
 
     Attributes:
         host: Host name.
-        addresses: IP addresses of the host.
+        addresses: IP addresses at which other hosts can reach it, if any.
         port: TCP port.
     """
 
@@ -52,23 +53,52 @@ class PeerUnresponsive(OSError):
     """The peer accepted the TCP connection, but did not reply or failed authentication."""
 
 
+class Connection(socket.socket):
+    """A TCP connection that sends at once. It takes the descriptor of `plain`; `authenticate` sets its attributes.
+
+    Attributes:
+        sent: The HMAC of all that this side has sent.
+        received: The HMAC of all that it has received.
+        is_local: Whether both ends are on this host with no relay between them, so that only root can alter the data.
+    """
+
+    sent: hmac.HMAC
+    received: hmac.HMAC
+    is_local: bool
+
+    def __init__(self, plain: socket.socket, timeout: float) -> None:
+        super().__init__(fileno=plain.detach())
+        self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.settimeout(timeout)
+
+    def verify(self, signature: bytes | bytearray) -> None:
+        """Raise PermissionError unless `signature` is the peer's for all that `received` has been given."""
+        if not hmac.compare_digest(signature, self.received.digest()):
+            raise PermissionError("a message has a wrong signature: it was changed or repeated on its way.")
+
+
 class Listener:
     """TCP server that accepts and authenticates connections in background threads.
 
-    It listens on an ephemeral port of HPCDIST_INTERFACE, or of all IPv4 interfaces; `contact` holds the address.
+    It listens on an ephemeral port of `own_address`; `contact` holds the address.
 
     Args:
         secret: Shared secret that clients must know.
         greet: Called with the first request and the socket of each authenticated client. It takes ownership of the
             socket.
+        on_one_host: Whether all clients are on this host.
     """
 
-    def __init__(self, secret: bytes, greet: Callable[[JsonRequest, socket.socket], object]) -> None:
+    def __init__(
+        self, secret: bytes, greet: Callable[[JsonRequest, Connection], object], on_one_host: bool = True
+    ) -> None:
         self._secret, self._greet, self._closed = secret, greet, False
-        self._socket = tcp_server()
-        self._handshakes: dict[socket.socket, float] = {}  # when each was accepted, oldest first
+        address = own_address(on_one_host)
+        self._socket = socket.create_server((address, 0), family=family_of(address), backlog=socket.SOMAXCONN)
+        self._handshakes: dict[Connection, float] = {}  # when each was accepted, oldest first
         self._lock = threading.Lock()
-        self.contact = Contact(socket.gethostname(), addresses(), self._socket.getsockname()[1])
+        reachable = () if on_one_host and not chosen_address() else addresses()
+        self.contact = Contact(socket.gethostname(), reachable, self._socket.getsockname()[1])
         threading.Thread(target=self._accept, name="hpcdist listener", daemon=True).start()
 
     def _accept(self) -> None:
@@ -79,7 +109,7 @@ class Listener:
                 continue
             try:
                 self._socket.settimeout(GRACE if self._handshakes else None)
-                connection, _ = self._socket.accept()
+                connection = Connection(self._socket.accept()[0], LIMIT)
             except TimeoutError:
                 continue
             except OSError:  # the socket was closed, or there are too many open files
@@ -99,10 +129,9 @@ class Listener:
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)  # wakes its thread, which closes it
 
-    def _serve(self, connection: socket.socket) -> None:
+    def _serve(self, connection: Connection) -> None:
         try:
             try:
-                connection.settimeout(LIMIT)
                 authenticate(connection, self._secret, listens=True)
                 request = read(connection)
             finally:
@@ -120,7 +149,7 @@ class Listener:
         self._socket.close()
 
 
-def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float = LIMIT) -> socket.socket:
+def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float = LIMIT) -> Connection:
     """Connect to a `Listener`, authenticate, send the request `question`, and return the open socket.
 
     Raises:
@@ -128,12 +157,12 @@ def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float
         ConnectionRefusedError: If the host is reachable but no process listens on the port.
         OSError: If the host is unreachable.
     """
-    here = ("127.0.0.1",) if contact.host == socket.gethostname() and not chosen_address() else ()
+    here = (LOOPBACK,) if contact.host == socket.gethostname() and not chosen_address() else ()
     failures = [OSError(f"host {contact.host} has no address to connect to.")]
     for address in (*here, *contact.addresses):
         connection = None
         try:
-            connection = socket.create_connection((address, contact.port), limit)
+            connection = Connection(socket.create_connection((address, contact.port), limit), limit)
             authenticate(connection, secret, listens=False)
             write(connection, question)
             return connection
@@ -147,8 +176,7 @@ def connect(contact: Contact, secret: bytes, question: JsonRequest, limit: float
 
 
 def keep_alive(connection: socket.socket) -> None:
-    """Set up a long-lived connection: send small messages at once, and notice if the peer's host disappears."""
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    """Set up a long-lived connection: notice if the peer's host disappears."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEPALIVE_OPTIONS.items():
         connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
@@ -178,7 +206,7 @@ def ask(
             raise PeerUnresponsive(*error.args) from error
 
 
-def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> None:
+def authenticate(connection: Connection, secret: bytes, listens: bool) -> None:
     """Run the mutual challenge-response authentication on `connection`. `listens` is true on the server side.
 
     Raises:
@@ -191,6 +219,11 @@ def authenticate(connection: socket.socket, secret: bytes, listens: bool) -> Non
     connection.sendall(_proof(secret, listens, both))
     if not hmac.compare_digest(_receive_exactly(connection, NONCE), _proof(secret, not listens, both)):
         raise PermissionError("authentication failed: the peer does not know this run's shared secret.")
+    connection.sent = hmac.new(_proof(secret, listens, both + b"key"), digestmod="sha256")
+    connection.received = hmac.new(_proof(secret, not listens, both + b"key"), digestmod="sha256")
+    own, other = [*connection.getsockname()[:2]], [*connection.getpeername()[:2]]
+    write(connection, [other, own])
+    connection.is_local = read(connection) == [own, other] and own[0] == other[0]
 
 
 def _proof(secret: bytes, listens: bool, nonces: bytes) -> bytes:
@@ -201,29 +234,53 @@ def _proof(secret: bytes, listens: bool, nonces: bytes) -> bytes:
     return hmac.digest(secret, bytes([listens]) + nonces, "sha256")
 
 
-def write(connection: socket.socket, value: Any) -> None:
-    """Send `value` as a length-prefixed JSON message."""
-    content = json.dumps(value).encode()
-    connection.sendall(LENGTH.pack(len(content)) + content)
+def write(connection: Connection, value: Any) -> None:
+    """Send `value` as a signed JSON message."""
+    for piece in pieces_of(json.dumps(value).encode()):
+        connection.sendall(signed_record(connection.sent, piece))
 
 
-def read(connection: socket.socket) -> Any:
-    """Receive and decode one message sent by `write`.
+def read(connection: Connection) -> Any:
+    """Receive and decode one message sent by `write`. Raise ValueError if it is not valid JSON."""
+    return json.loads(receive_message(connection))
 
-    Raises:
-        ValueError: If the message is longer than `LONGEST` bytes or is not valid JSON.
-    """
-    (length,) = LENGTH.unpack(_receive_exactly(connection, LENGTH.size))
-    if length > LONGEST:
-        raise ValueError(f"a message may have at most {LONGEST} bytes, got {length}.")
-    return json.loads(_receive_exactly(connection, length))
+
+def pieces_of(content: bytes) -> Iterator[memoryview]:
+    """Split a message into the contents of its records. Only the last is shorter than `RECORD`."""
+    return (memoryview(content)[start : start + RECORD] for start in range(0, len(content) + 1, RECORD))
+
+
+def signed_record(sent: hmac.HMAC, piece: memoryview) -> bytes:
+    """Return `piece` between its length and its signature, and add it to `sent`."""
+    length = LENGTH.pack(len(piece))
+    sent.update(length)
+    sent.update(piece)
+    return b"".join((length, piece, sent.digest()))
+
+
+def receive_message(connection: Connection) -> bytearray:
+    """Return the content of the next message. Raise OSError if the connection has ended or a signature is wrong."""
+    content = bytearray()
+    length = RECORD
+    while length == RECORD:
+        header = _receive_exactly(connection, LENGTH.size)
+        (length,) = LENGTH.unpack(header)
+        if length > RECORD:
+            raise ConnectionAbortedError(f"a record may have at most {RECORD} bytes, got {length}.")
+        record = _receive_exactly(connection, length + NONCE)
+        piece = memoryview(record)[:length]
+        connection.received.update(header)
+        connection.received.update(piece)
+        connection.verify(record[length:])
+        content += piece
+    return content
 
 
 def _receive_exactly(connection: socket.socket, count: int) -> bytes:
     """Receive exactly `count` bytes, without reading ahead: later bytes may belong to another protocol."""
     received = b""
     while len(received) < count:
-        more = connection.recv(count - len(received))
+        more = connection.recv(count - len(received), socket.MSG_WAITALL)
         if not more:
             raise ConnectionResetError("the peer closed the connection.")
         received += more

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-import pickle
+import os
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NoReturn
@@ -12,11 +12,13 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from hpcdist.adapters import tagged_json
 from hpcdist.adapters.backend.link import ANY_RANK
 from hpcdist.adapters.backend.tensors import readable, write
 from hpcdist.adapters.backend.waiting import diagnosis
 from hpcdist.adapters.backend.work import Work, recorded_as_wait
 from hpcdist.util import watchdog
+from hpcdist.util.host.interfaces import LOOPBACK
 
 SET_UP_TAG = (1 << 31) - 1
 POLL = timedelta(seconds=0.1)
@@ -37,9 +39,16 @@ class Gloo:
         on_poll: Called while a collective waits. It may raise an exception to abandon the collective.
     """
 
-    def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
+    def __init__(self, store: Any, rank: int, size: int, timeout: timedelta, on_one_host: bool = False) -> None:
         self.rank, self.size, self.timeout = rank, size, timeout
-        self.group: Any = dist.ProcessGroupGloo(store, rank, size, timeout)
+        gloo: Any = dist.ProcessGroupGloo
+        if on_one_host and not os.environ.get("GLOO_SOCKET_IFNAME"):
+            options = gloo._Options()
+            options._devices = [gloo.create_device(hostname=LOOPBACK)]
+            options._timeout = timeout
+            self.group = gloo(store, rank, size, options)
+        else:
+            self.group = gloo(store, rank, size, timeout)
         self.on_poll: Callable[[], object] = tuple
         self._is_abandoned = False
 
@@ -60,7 +69,7 @@ class Gloo:
             del work  # in an error's traceback, it would keep the connections open after the group is destroyed
 
     def allgather(self, item: Any, ranks: Sequence[int]) -> list[Any]:
-        """Return the Python object `item` of each of `ranks`, which include this one. Collective over them."""
+        """Return the `item` of each of `ranks`, which include this one; see `tagged_json`. Collective over them."""
         first, *others = ranks
         if self.rank != first:
             self._send(item, first)
@@ -71,7 +80,7 @@ class Gloo:
         return items
 
     def _send(self, item: Any, peer: int) -> None:
-        data = torch.frombuffer(bytearray(pickle.dumps(item)), dtype=torch.uint8)
+        data = torch.frombuffer(bytearray(tagged_json.dumps(item)), dtype=torch.uint8)
         for part in (torch.tensor([len(data)], device="cpu"), data):
             self.group.send([part], peer, SET_UP_TAG).wait(self.timeout)
 
@@ -80,7 +89,7 @@ class Gloo:
         self.group.recv([length], peer, SET_UP_TAG).wait(self.timeout)
         data = bytearray(int(length))
         self.group.recv([torch.frombuffer(data, dtype=torch.uint8)], peer, SET_UP_TAG).wait(self.timeout)
-        return pickle.loads(data)
+        return tagged_json.loads(data)
 
     def close(self) -> None:
         """Close the connections, unless a collective was abandoned: Gloo's destructor would wait for that one."""

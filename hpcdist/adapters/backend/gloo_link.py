@@ -58,7 +58,10 @@ class GlooLink:
         if not request.global_ranks_in_group:
             RECORDER.set_rank(rank, size)
         store, names = meet(request, node_name())
-        self._everyone = everyone = Gloo(dist.PrefixStore("everyone", store), rank, size, request.timeout)
+        on_one_host = len(set(names)) == 1
+        self._everyone = everyone = Gloo(dist.PrefixStore("everyone", store), rank, size, request.timeout, on_one_host)
+        if not request.global_ranks_in_group:
+            OUT_OF_BAND.on_one_host = on_one_host
         self._neighbors = [other for other in range(size) if names[other] == names[rank]]
         self._node, self._lifeline, unshared = self._share_memory()
         self._leaders: Gloo | None = None

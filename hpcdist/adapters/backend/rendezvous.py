@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import os
 import secrets
+import socket
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import cache
 from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 from mpi4py import MPI
 
-from hpcdist._version import too_old
 from hpcdist.adapters.backend.meeting import meet
 from hpcdist.adapters.backend.mpi_link import abort_on_failed_exit
+from hpcdist.adapters.backend.store import PrivateStore, StoreServer
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait, seconds_of
 from hpcdist.errors import LaunchError
 from hpcdist.launch.torch_variables import HOW_TO_LAUNCH
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import abort_on_error, check_launcher
-from hpcdist.util.host.interfaces import chosen_address, tcp_server
+from hpcdist.util.host.interfaces import chosen_address
 from hpcdist.util.host.open_files import reserve_sockets
-from hpcdist.util.listener import Listener, connect
 
 
 def mpi_world() -> MPI.Intracomm:
@@ -47,7 +48,7 @@ def _ending_job_on_failure() -> Iterator[None]:
 
 
 def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
-    """Open a TCPStore on a free port of rank 0, and return (store, rank, world size). Collective over all ranks.
+    """Return (store, rank, world size), with an empty store that only this job can use. Collective over all ranks.
 
     Raises:
         LaunchError: If `url` carries a rank or a world size that is not MPI's.
@@ -63,38 +64,22 @@ def store_over_mpi(url: str, timeout: timedelta | None) -> tuple[Any, int, int]:
     with _ending_job_on_failure():
         while not arrival.Test():
             wait.rest()
-    host, server = _address_of_rank_0(world), tcp_server() if world.rank == 0 else None
-    port = world.bcast(server and server.getsockname()[1])
-    store = dist.TCPStore(
-        host,
-        port,
-        world.size,
-        is_master=world.rank == 0,
-        timeout=timeout or dist.default_pg_timeout,
-        wait_for_workers=False,
-        master_listen_fd=server and server.detach(),
-        use_libuv=not too_old("torch", "2.9"),  # in PyTorch 2.5, that server cannot take a socket
-    )
-    world.Barrier()  # rank 0 must not close the store before the others have connected
+    store = dist.PrefixStore(world.bcast(secrets.token_hex(8)), _job_store())
+    store.set_timeout(timeout or dist.default_pg_timeout)
     return store, world.rank, world.size
 
 
-def _address_of_rank_0(world: MPI.Intracomm) -> str:
-    """Return an address at which this rank reaches rank 0, whose host name may not resolve here. Collective."""
+@cache
+def _job_store() -> PrivateStore:
+    """Start the server on rank 0 and connect to it, once for the life of the process. Collective."""
+    world = mpi_world()
     on_all(world, chosen_address)  # all ranks report a wrong HPCDIST_INTERFACE
-    secret = secrets.token_bytes()
-    listener = Listener(secret, lambda question, connection: connection.close()) if world.rank == 0 else None
-    contact, secret = world.bcast(listener and (listener.contact, secret))
-
-    def reach() -> str:
-        with connect(contact, secret, {}) as connection:
-            return str(connection.getpeername()[0])
-
-    try:
-        return on_all(world, reach)
-    finally:
-        if listener:
-            listener.close()
+    on_one_host = len(set(world.allgather(socket.gethostname()))) == 1
+    secret = world.bcast(secrets.token_bytes())
+    contact = world.bcast(StoreServer(secret, on_one_host).contact if world.rank == 0 else None)
+    store = PrivateStore(contact, secret)
+    on_all(world, lambda: store.check([]))
+    return store
 
 
 def communicator_of(request: Any) -> MPI.Intracomm:

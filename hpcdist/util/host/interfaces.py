@@ -1,6 +1,6 @@
 """Network interfaces and RDMA ports of this host: traffic counters, addresses, and the route to a file server.
 
-Every rank calls `addresses` and `tcp_server` at start-up. They load psutil only if HPCDIST_INTERFACE is set.
+Every rank calls `addresses` and `own_address` at start-up. They load psutil only if HPCDIST_INTERFACE is set.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import NamedTuple
 from hpcdist.util.host.placement import SYSFS, read_attribute
 
 INTERFACE = "HPCDIST_INTERFACE"
+LOOPBACK = "127.0.0.1"
 WORDS = 4  # InfiniBand data counters count 4-byte words
 PORTS = SYSFS / "class/infiniband"
 
@@ -273,10 +274,9 @@ def family_of(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def tcp_server() -> socket.socket:
-    """Return a socket that listens on an ephemeral port of HPCDIST_INTERFACE, or of all IPv4 interfaces."""
-    address = chosen_address()
-    return socket.create_server((address, 0), family=family_of(address), backlog=socket.SOMAXCONN)
+def own_address(on_one_host: bool) -> str:
+    """Return the address to bind: that of HPCDIST_INTERFACE, else loopback if all peers are on this host, else ""."""
+    return chosen_address() or (LOOPBACK if on_one_host else "")
 
 
 def server_of(source: str) -> str:

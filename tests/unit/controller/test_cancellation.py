@@ -1,21 +1,24 @@
 """The parts of cancellation that need no hosts."""
 
+import queue
 import signal
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
 from hpcdist import ArgumentError
 from hpcdist.controller.channel import Channel
 from hpcdist.controller.resources import Resources
+from hpcdist.util.listener import Listener, connect
 from hpcdist.util.signals import handled
 
 
 def test_a_message_that_ctrl_c_cuts_short_is_completed_by_the_next():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        sender, receiver = Channel(socket.create_connection(server.getsockname())), Channel(server.accept()[0])
+    arrived = queue.Queue()
+    with closing(Listener(b"secret", lambda question, connection: arrived.put(connection))) as server:
+        sender, receiver = Channel(connect(server.contact, b"secret", {})), Channel(arrived.get(timeout=60))
     large, main = bytes(range(256)) * (1 << 17), threading.get_ident()  # more than the sockets can buffer
 
     def press():

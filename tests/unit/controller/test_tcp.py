@@ -2,28 +2,44 @@
 
 import json
 import os
+import pickle
+import queue
 import socket
 import stat
+from contextlib import closing
 
 import numpy as np
 import pytest
 
 from hpcdist.controller.attach import announced, reach, read_address
-from hpcdist.controller.frames import HEAD, MESSAGE
+from hpcdist.controller.channel import Channel
+from hpcdist.controller.frames import HEAD, MESSAGE, Peer, _Part
 from hpcdist.controller.tcp import TcpTransport
 from hpcdist.errors import LaunchError
 from hpcdist.transport import TransferError
 from hpcdist.transport.keyed import KeyedReceive
 from hpcdist.util.backoff import wait_until
-from hpcdist.util.listener import LENGTH, NONCE, Listener, ask, authenticate, write
+from hpcdist.util.listener import (
+    LENGTH,
+    NONCE,
+    RECORD,
+    Connection,
+    Listener,
+    ask,
+    authenticate,
+    connect,
+    signed_record,
+    write,
+)
 
 SECRET = b"known to both"
 KEY = np.arange(7)
 
 
 @pytest.fixture
-def ranks():
+def ranks(monkeypatch):
     """Three transports that know each other's addresses."""
+    monkeypatch.setenv("HPCDIST_INTERFACE", "lo")
     found = [TcpTransport(rank, SECRET) for rank in range(3)]
     for each in found:
         each.meet({other.rank: other.contact for other in found})
@@ -87,11 +103,88 @@ def test_unauthenticated_client_does_not_block_other_clients(listener):
 
 def test_oversized_request_is_not_read(listener):
     found, heard = listener
-    with socket.create_connection(("127.0.0.1", found.contact.port)) as line:
+    with Connection(socket.create_connection(("127.0.0.1", found.contact.port)), 60) as line:
         authenticate(line, SECRET, listens=False)
         line.sendall(LENGTH.pack(1 << 31))
         assert line.recv(1) == b""
     assert heard == []
+
+
+@pytest.mark.parametrize("nbytes", [RECORD - 11, RECORD - 10, RECORD - 9, 3 * RECORD])
+def test_request_of_several_records_arrives_whole(listener, nbytes):
+    found, heard = listener
+    assert ask(found.contact, SECRET, {"ab": "x" * nbytes}) == "yes"
+    assert heard == [{"ab": "x" * nbytes}]
+
+
+# --- signatures ---
+
+
+def changed(data, index):
+    return data[:index] + bytes([data[index] ^ 1]) + data[index + 1 :]
+
+
+# What is sent in place of two messages of the same length, and how many of the originals are accepted.
+FAULTS = {
+    "none": (lambda first, second: first + second, 2),
+    "changed header": (lambda first, second: changed(first, 4) + second, 0),
+    "changed content": (lambda first, second: first + changed(second, len(second) - NONCE - 1), 1),
+    "changed signature": (lambda first, second: first + changed(second, len(second) - 1), 1),
+    "repeated": (lambda first, second: first + first, 1),
+    "reordered": (lambda first, second: second + first, 0),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_only_unchanged_frames_in_their_order_are_delivered(ranks, caplog, fault):
+    alter, accepted = FAULTS[fault]
+    with connect(ranks[0].contact, SECRET, {"peer": 1, "silent": False}) as line:
+        sender, frames = Peer(0, print), []
+        for content in (b"one", b"two"):
+            sender.put(MESSAGE, 5, [content])
+            frames.append(bytes(sender._sign(line)))
+        line.sendall(alter(*frames))
+    until(lambda: ranks[0].lost, ranks[:1])
+    assert [*ranks[0].came] == [(1, 5, b"one"), (1, 5, b"two")][:accepted]
+    assert ("wrong signature" in caplog.text) == (accepted < 2)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_only_unchanged_messages_of_a_client_are_unpickled(ranks, fault):
+    alter, accepted = FAULTS[fault]
+    arrived = queue.Queue()
+    ranks[0].services["connect"] = arrived.put
+    with connect(ranks[0].contact, SECRET, {"question": "connect"}) as line:
+        line.sendall(alter(*(signed_record(line.sent, memoryview(pickle.dumps(text))) for text in ("one", "two"))))
+    with closing(Channel(arrived.get(timeout=60))) as channel:
+        assert [channel.receive() for _ in range(accepted)] == ["one", "two"][:accepted]
+        with pytest.raises(PermissionError if accepted < 2 else ConnectionResetError):
+            channel.receive()
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_arrays_are_signed_unless_the_connection_is_local(ranks, monkeypatch, is_changed):
+    monkeypatch.setattr(Connection, "getpeername", lambda self: ("127.0.0.1", 1))  # as behind a relay
+    values = np.arange(RECORD, dtype=np.int32)
+    receive = ranks[0].receive_keyed(KEY.copy(), arrived := np.zeros_like(values), 1, 3)
+
+    def send(connection, data):
+        return socket.socket.send(connection, changed(bytes(data), 99) if is_changed and len(data) > 999 else data)
+
+    monkeypatch.setattr(Connection, "send", send)
+    receive.start()
+    ranks[1].send_keyed(KEY, values, 0, 3).start()
+    until(lambda: receive.complete or ranks[0].lost, ranks)
+    assert (receive.complete, np.array_equal(arrived, values)) == (not is_changed, not is_changed)
+
+
+def test_no_two_directions_or_connections_have_the_same_key(ranks):
+    signatures = set()
+    for _ in range(2):
+        with Connection(socket.create_connection(("127.0.0.1", ranks[0].contact.port)), 60) as line:
+            authenticate(line, SECRET, listens=False)
+            signatures |= {line.sent.digest(), line.received.digest()}
+    assert len(signatures) == 4
 
 
 # --- the controller address file ---
@@ -237,7 +330,7 @@ def test_rank_that_never_connected_is_reported_lost(ranks):
     ("what", "nbytes", "said"), [(MESSAGE, 1 << 60, "a message from rank 1 needs about"), (9, 0, "unknown type 9")]
 )
 def test_impossible_frame_ends_the_connection_with_a_message(ranks, caplog, what, nbytes, said):
-    ranks[1]._peer(0).out.append((memoryview(HEAD.pack(what, 0, nbytes)), None))
+    ranks[1]._peer(0)._out += [_Part(memoryview(HEAD.pack(what, 0, nbytes))), _Part()]
     ranks[1]._write(ranks[1]._peer(0))
     until(lambda: ranks[0].lost, ranks)
     assert [*ranks[0].lost] == [1]

@@ -55,6 +55,29 @@ def test_handshake_that_trickles_in_is_ended(monkeypatch, stack):
     assert client.recv(1) == b""
 
 
+def test_port_of_a_job_on_one_host_is_on_loopback_and_offers_no_address_to_other_hosts(monkeypatch, stack):
+    monkeypatch.delenv("HPCDIST_INTERFACE", raising=False)
+    server = listen(stack)
+    assert (server._socket.getsockname()[0], server.contact.addresses) == ("127.0.0.1", ())
+    assert ask(server.contact, SECRET, {}) == "yes"
+    assert interfaces.own_address(on_one_host=False) == ""
+
+
+def test_cache_is_private_while_it_is_written_and_an_open_one_is_closed(tmp_path, stack):
+    stack.callback(os.umask, os.umask(0o022))
+    path = tmp_path / "cache" / "data"
+
+    def modes():
+        return path.parent.stat().st_mode & 0o777, path.stat().st_mode & 0o777
+
+    cached_file(path, lambda draft: draft.write_text(oct(draft.parent.stat().st_mode & 0o777)))
+    assert (path.read_text(), modes()) == ("0o700", (0o700, 0o600))
+    path.parent.chmod(0o755)
+    path.chmod(0o644)
+    assert cached_file(path, lambda draft: draft.write_text("again")).read_text() == "0o700"
+    assert modes() == (0o700, 0o600)
+
+
 def test_port_listens_only_on_the_chosen_interface(monkeypatch, stack):
     monkeypatch.setenv("HPCDIST_INTERFACE", "absent*,l?")
     server = listen(stack)

@@ -47,7 +47,10 @@ class Neighbours(ExitStack):
         with socket.create_server((address, 0)) as server:
             addresses = comm.allgather(server.getsockname())
             self.right = self.enter_context(socket.create_connection(addresses[(comm.rank + 1) % comm.size]))
-            self.left = self.enter_context(server.accept()[0])
+            expected = comm.allgather(self.right.getsockname())[comm.rank - 1]
+            while (accepted := server.accept())[1] != expected:  # anyone can connect to the port
+                accepted[0].close()
+            self.left = self.enter_context(accepted[0])
         for connection in (self.right, self.left):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setblocking(False)
