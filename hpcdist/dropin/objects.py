@@ -7,6 +7,7 @@ buffers. Without any offer, that call is the whole reduction. Otherwise all rank
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from functools import partial, wraps
@@ -18,6 +19,7 @@ from mpi4py import MPI
 from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, CallReport, nbytes_of
 from hpcdist.dropin.router import THREAD, Routers
 from hpcdist.kernels.extension import ENGINE, load
+from hpcdist.mpi.world import launcher_problem, refuse_lone_world
 from hpcdist.util.signals import DeferredSignals
 
 NO_OFFER = b"hpcdist.dropin offer 9c41e7b2:"  # the start of every offer, and by itself the result of a mismatch
@@ -50,6 +52,7 @@ def allreduce_method(routers: Routers, report: CallReport | None, buffer_method:
     """Return the method `allreduce`. `buffer_method` runs `Allreduce`, and with a report returns its path."""
     library, extension = MPI.Comm.allreduce, load(ENGINE).module
     add = partial(extension.add_or_match if extension else add_or_match, NO_OFFER)
+    is_lone = MPI.Is_initialized() and MPI.COMM_WORLD.size == 1 and launcher_problem(os.environ)
 
     def summed(comm: MPI.Intracomm, sendobj: Any) -> tuple[Any, int]:
         if _is_suitable(sendobj) and (router := routers.of(comm)) and router.is_usable:
@@ -66,13 +69,15 @@ def allreduce_method(routers: Routers, report: CallReport | None, buffer_method:
 
     @wraps(library)
     def allreduce(self: MPI.Intracomm, sendobj: Any, op: Any = MPI.SUM) -> Any:
+        if is_lone:
+            refuse_lone_world(self)
         began = perf_counter_ns()
         result, path = summed(self, sendobj) if op is MPI.SUM else (library(self, sendobj, op), NOT_COVERED)
         if report and not THREAD.is_in_hpcdist:
             report.record("allreduce", path, nbytes_of(sendobj), perf_counter_ns() - began)
         return result
 
-    if report or not extension:
+    if report or is_lone or not extension:
         return allreduce
     bound = allreduce, library, MPI.SUM, add, NO_OFFER
     return extension.as_method(wraps(library)(partial(extension.sum_objects, bound)))

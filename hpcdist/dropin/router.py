@@ -25,6 +25,7 @@ from hpcdist.dropin.specifications import INVALID, is_in_place, measure
 from hpcdist.dropin.survey import IDLE, largest_of, survey
 from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
 from hpcdist.mpi.comm_cache import CommCache, ranks_in
+from hpcdist.mpi.world import refuse_lone_world
 from hpcdist.util.signals import DeferredSignals
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class Routers:
             return router
         if not comm or not MPI.Is_initialized() or MPI.Is_finalized():
             return None
+        refuse_lone_world(comm)
         if not self._has_datatypes:
             self.datatypes.fill(orders_floats=self.always)
             self._has_datatypes = True

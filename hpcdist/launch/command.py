@@ -18,7 +18,7 @@ from hpcdist.launch import foreground, standard_input, torch_variables, ucx
 from hpcdist.launch.launcher import environment, find, launch, own_memory, with_interpreter
 from hpcdist.launch.restarts.options import restart_options, settings_from
 from hpcdist.util.job_record import own_job
-from hpcdist.util.launcher_variables import is_interactive_step, rank_variable, variables_of_step
+from hpcdist.util.launcher_variables import TORCH_NAMES, is_interactive_step, rank_variable, variables_of_step
 
 
 # Arguments after COMMAND belong to it, with or without a `--` before it.
@@ -67,7 +67,7 @@ def run(
         hpcdist run -n 4 -- python train.py
 
     Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
-    LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Environment variables that you have set are not overridden.
+    LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The last two keep the values that you have set.
 
     After Ctrl-C or SIGTERM, ranks that handle the signal get as much time as they need, for example to write a
     checkpoint. A second Ctrl-C ends the job at once.
@@ -76,6 +76,8 @@ def run(
     Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.
     """
     _leave_interactive_step()
+    for name in TORCH_NAMES:  # all ranks would inherit the caller's
+        os.environ.pop(name, None)
     _warn_if_dropin_is_ignored()
     command = with_interpreter(command, sys.executable)
     for_gpus = ucx.variables(find(mpirun), os.environ) if cuda_aware else {}
@@ -95,7 +97,7 @@ def run(
     ):
         command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
     argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
-    variables |= for_gpus | torch_variables.for_one_machine(ranks, os.environ)
+    variables |= for_gpus | torch_variables.for_one_machine(ranks)
     if dry_run:
         click.echo(shlex.join([*(f"{key}={value}" for key, value in variables.items()), *argv]))
         return

@@ -7,15 +7,14 @@ end of the input, so a rank that reads to the end hangs. Rank 0 therefore opens 
 
 from __future__ import annotations
 
-import logging
 import os
 import select
 import stat
 from collections.abc import Sequence
 
-from hpcdist.util.launcher_variables import RANK_IN_SHELL
+import click
 
-logger = logging.getLogger(__name__)
+from hpcdist.util.launcher_variables import RANK_IN_SHELL
 
 STDIN = "/proc/self/fd/0"
 REDIRECT_RANK_0 = f'if [ "{RANK_IN_SHELL}" = 0 ]; then exec < "$0"; fi; exec "$@"'
@@ -33,8 +32,10 @@ def can_reopen() -> bool:
 def is_redirected_here() -> bool:
     """Return whether standard input was redirected for `hpcdist run` itself, not for a shell loop around it.
 
-    Input is taken to belong to a loop if it is a partly read file, or a pipe that the parent process shares. A wrapper
-    such as `timeout` also shares its pipe, so a warning is logged if a shared pipe has data waiting.
+    Input is taken to belong to a loop if it is a partly read file, or a pipe that the parent process shares.
+
+    Raises:
+        click.UsageError: If a shared pipe has data waiting, because a wrapper such as `timeout` also shares its pipe.
     """
     if not can_reopen():
         return False
@@ -43,9 +44,9 @@ def is_redirected_here() -> bool:
     poller = select.poll()
     poller.register(0, select.POLLIN)
     if any(events & select.POLLIN for _, events in poller.poll(0)):
-        logger.warning(
-            "hpcdist run: the standard input is a pipe that the calling process may be reading too, so rank 0 does not "
-            "get it; give --stdin to pass it on, or --no-stdin to silence this warning"
+        raise click.UsageError(
+            "the standard input is a pipe with data that the calling process may be reading too. Give --stdin to pass "
+            "it to rank 0, or --no-stdin to leave it to the caller, as in a `while read` loop"
         )
     return False
 

@@ -2,33 +2,28 @@
 
 from __future__ import annotations
 
-import logging
 import multiprocessing
 import os
 import random
 import shutil
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from hpcdist.errors import LaunchError
-from hpcdist.util.launcher_variables import RANK_IN_SHELL, TORCH_NAMES, from_launcher, rank_variable
-
-logger = logging.getLogger(__name__)
+from hpcdist.util.launcher_variables import RANK_IN_SHELL, from_launcher, rank_variable
 
 HOW_TO_LAUNCH = (
     "Under an MPI launcher, hpcdist's backend needs one MPI rank per process. Start the script with `hpcdist run -n N "
     '-- python script.py`, or with mpirun or srun and init_method="mpi://"; or start it with torchrun alone.'
 )
 PORTS = range(20000, 32768)  # below Linux's ephemeral ports, which MPI may take before PyTorch opens its own
-EXPORT_RANK = f"rank={RANK_IN_SHELL}; " + 'export RANK=${RANK-$rank} LOCAL_RANK=${LOCAL_RANK-$rank}; exec "$@"'
+EXPORT_RANK = f"rank={RANK_IN_SHELL}; " + 'export RANK=$rank LOCAL_RANK=$rank; exec "$@"'
 
 
-def for_one_machine(ranks: int, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that all ranks of a job on this machine share. Warn if `environment` presets a rank."""
-    if preset := [f"{name}={environment[name]}" for name in TORCH_NAMES[:3] if name in environment]:
-        logger.warning("hpcdist run: all ranks inherit %s; unset this if the program uses PyTorch", " ".join(preset))
+def for_one_machine(ranks: int) -> dict[str, str]:
+    """Return the variables that all ranks of a job on this machine share."""
     size = str(ranks)
     return {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
 

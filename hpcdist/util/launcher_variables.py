@@ -85,6 +85,15 @@ def started(environment: Environment) -> Started | None:
     return None
 
 
+def started_by_torchrun(environment: Environment) -> Started | None:
+    """Describe the launch if torchrun started this process. MPI cannot connect such processes."""
+    count = environment.get("WORLD_SIZE", "")
+    if "TORCHELASTIC_RUN_ID" not in environment or not count.isdigit():
+        return None
+    advice = f"start it with `hpcdist run -n {count}`, mpirun or srun, or pass MPI.COMM_SELF where one rank works alone"
+    return Started("torchrun", int(count), "WORLD_SIZE", advice)
+
+
 def rank_variable(environment: Environment) -> str | None:
     """Return the name of the variable that makes this process an MPI rank, or None."""
     return next((name for name in RANK_VARIABLES if name in environment), None)

@@ -134,16 +134,15 @@ def test_wrong_launcher_is_reported_once_and_the_correct_one_is_suggested(hydra,
 
 
 @open_mpi
-def test_wrong_launcher_gives_a_program_one_warning_on_each_process(hydra, tmp_path):
+def test_wrong_launcher_fails_a_program(hydra, tmp_path):
     program = """
 import hpcdist, numpy
 from mpi4py import MPI
-for comm in (MPI.COMM_WORLD, MPI.COMM_SELF):
-    hpcdist.allreduce(comm, numpy.ones(3))
+hpcdist.allreduce(MPI.COMM_WORLD, numpy.ones(3))
 """
     done = run([hydra, "-n", "2", sys.executable, "-c", program], tmp_path)
-    assert done.returncode == 0
-    assert done.stderr.count("started 2 processes (PMI_SIZE), but each is a world of size 1") == 2
+    assert done.returncode == 1
+    assert "started 2 processes (PMI_SIZE), but each is a world of size 1" in done.stderr
 
 
 def test_second_mpi_library_in_a_process_is_detected(tmp_path):

@@ -21,10 +21,9 @@ def test_each_rank_gets_its_variables(tmp_path):
     assert int(lines[0][1]) == int(lines[1][1])
 
 
-def test_variables_that_are_set_are_kept():
-    done = run("printenv", "RANK", "MASTER_PORT", "odd.name", RANK="8", MASTER_PORT="1234", **{"odd.name": "x"})
-    assert sorted(done.stdout.split()) == ["1234", "1234", "8", "8", "x", "x"]
-    assert "all ranks inherit RANK=8" in done.stderr
+def test_the_callers_rank_is_replaced_and_other_variables_are_kept():
+    own = {"RANK": "8", "WORLD_SIZE": "9", "MASTER_PORT": "1234", "odd.name": "x"}
+    assert sorted(run("printenv", *own, **own).stdout.split()) == ["0", "1", "1234", "1234", "2", "2", "x", "x"]
 
 
 def test_the_innermost_launcher_provides_the_variables():

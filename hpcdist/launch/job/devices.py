@@ -59,7 +59,7 @@ def variables_for(mapping: str, gpu_notes: State | None, step: str, planned_core
                 nic_numbers = [index, rank % len(gpus)]
             variables["HPCDIST_GPU"] = str(index)
     if mapping == NEAREST:
-        variables |= {name: value for name, value in from_launcher(os.environ).items() if name not in os.environ}
+        variables |= from_launcher(os.environ)
         variables |= _nearest_nics(cores, usable_gpus)
     if mapping != UNCHANGED:
         variables |= _listed_nics(nic_numbers)
