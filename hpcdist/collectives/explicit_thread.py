@@ -43,6 +43,7 @@ class ExplicitThread:
         self.device = device
         self._stream = device.high_priority_stream() if device else None
         self._partners = partners_of(self.comm)
+        self._partners.private(self.comm)  # now, because the watchdog would take the thread's wait for the program's
         self._partners.in_background = True
         if RECORDER.is_on:
             _ = self._partners.track  # now, because all ranks must create their tracks in one order

@@ -46,6 +46,8 @@ def problem_with_type(name: str, array: Any) -> str | None:
     """Return an error message if the argument `name` is not a plain NumPy array, otherwise None."""
     if type(array) in (np.ndarray, np.memmap):
         return None
+    if isinstance(array, np.ndarray) and hasattr(array, "hardmask"):  # `np.ma` is slow to import
+        return f"{name} is a MaskedArray, but messages carry no mask; for a sum, pass {name}.filled(0)"
     if isinstance(array, np.ndarray):
         return f"{name} is a {type(array).__name__}, which may behave differently; pass numpy.asarray({name})"
     if is_cuda_tensor(array):

@@ -40,6 +40,12 @@ class StandIn(MPI.Intracomm):
         vars(stand_in).update(getattr(comm, "__dict__", {}), **attributes)
         return stand_in
 
+    def hpcdist_stand_in_for(self, duplicate: MPI.Intracomm) -> Self:
+        """Return a communicator that intercepts like this one. `hpcdist.explicit` looks for this name."""
+        stand_in = type(self)(duplicate)
+        vars(stand_in).update(vars(self))
+        return stand_in
+
     def intercept(self, call: Call, bound: Bound, below: Below) -> Any:
         """Make a call that the class intercepts, and return its result."""
         raise NotImplementedError

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from mpi4py import MPI
 from support.explicit_cases import *  # noqa: F403
 from support.explicit_cases import COMM, assert_same_bits_as_the_engine, with_largest_count
 from support.timelines import assert_messages_of_schedule, recording
@@ -9,6 +10,7 @@ from support.timelines import assert_messages_of_schedule, recording
 from hpcdist import ArgumentError, explicit
 from hpcdist.device.host import Host
 from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.mpi.partners import partners_of
 
 pytestmark = pytest.mark.mpi
 
@@ -26,6 +28,33 @@ def test_the_bits_are_the_engines_on_up_to_this_many_ranks(device, algorithm):
         if COMM.rank < size:
             assert_same_bits_as_the_engine(comm, device, algorithm, seed=COMM.size)
         comm.Free()
+
+
+@pytest.mark.parametrize("algorithm", explicit.ALGORITHMS)
+def test_a_pending_receive_of_the_program_takes_no_message(algorithm):
+    comm = COMM.Dup()
+    halo = np.zeros(4)
+    request = comm.Irecv(halo, MPI.ANY_SOURCE, MPI.ANY_TAG)
+    buffer = np.ones(8)
+    for phase in explicit.ALGORITHMS[algorithm]:
+        phase(comm, buffer)
+    explicit.allreduce(comm, buffer, algorithm)
+    comm.Send(np.full(4, 7.0), (comm.rank + 1) % comm.size)
+    request.Wait()
+    comm.Free()
+    assert (buffer == COMM.size**2).all()
+    assert (halo == 7).all()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_private_duplicate_is_made_once_and_freed_with_its_communicator():
+    comm = COMM.Dup()
+    explicit.allreduce(comm, np.ones(4))
+    duplicate = partners_of(comm).private(comm)
+    explicit.allreduce(MPI.Intracomm(comm), np.ones(4))
+    assert partners_of(comm).private(comm) is duplicate
+    comm.Free()
+    assert duplicate == MPI.COMM_NULL
 
 
 class OnlyMessages:

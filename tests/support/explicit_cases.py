@@ -6,6 +6,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import explicit
+from hpcdist.functions.stand_in import StandIn
 from hpcdist.kernels.reduce import HOST_DTYPES
 from hpcdist.mpi import large_messages, watched
 
@@ -16,7 +17,7 @@ DTYPES = ("float32", "float64", "float16", "bfloat16", "int32", "complex64")
 def with_largest_count(comm, largest, monkeypatch):
     """Lower the limit on a message, and return a communicator that refuses longer ones, as MPI does above 2^31 - 1."""
 
-    class Limited(MPI.Intracomm):
+    class Limited(StandIn):
         def Sendrecv(self, sendbuf, dest, sendtag, recvbuf, source, recvtag):
             assert max(sendbuf.size, recvbuf.size) <= largest
             super().Sendrecv(sendbuf, dest, sendtag, recvbuf, source, recvtag)
