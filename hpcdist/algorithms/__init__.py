@@ -122,6 +122,8 @@ def check(name: str) -> str:
     Raises:
         ValueError: If no algorithm has this name.
     """
+    if refusal := _shadowed.refusal_of_shadowed(name):
+        raise ValueError(refusal)
     if _custom.is_custom(name):
         _custom.function_of(_custom.without_digest(name))
     elif _table.parse(_table.canonical_name(name)).family.name != SPARING:  # its slow ranks need a larger job

@@ -35,6 +35,16 @@ def shadowed(scatter_reduce: Schedule, all_gather: Schedule) -> Schedule:
     return Schedule("shadowed", size, chunks, steps, Contract("switched", holders=(give, have)))
 
 
+def refusal_of_shadowed(algorithm: object) -> str | None:
+    """Return the error message for a sum over all ranks if `algorithm`, a name or a schedule, is this one."""
+    if str(getattr(algorithm, "name", algorithm)).partition(":")[0] != "shadowed":
+        return None
+    return (
+        "the algorithm shadowed leaves the last rank out of each sum. Use another, such as ring, or "
+        "`hpcdist train --shadow`, which gives the last rank no samples"
+    )
+
+
 def shadow_warnings(algorithm: object, replicas: int) -> list[str]:
     """Return the warning for training with `algorithm`, a name or a schedule, if it is this one."""
     if replicas == 1 or str(getattr(algorithm, "name", algorithm)).partition(":")[0] != "shadowed":

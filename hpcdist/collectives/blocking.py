@@ -118,6 +118,7 @@ class _Report(NamedTuple):
     plan_key: object = None  # where the arrays are, if the rank wants to run a bound plan
     counts: tuple[list[int], list[int]] | None = None  # of an all-to-all
     layout: list[tuple[Any, ...]] | None = None  # of a list or dict of arrays
+    number: Any = None  # the buffer, if it is a scalar
 
 
 class BlockingCalls:
@@ -523,6 +524,15 @@ class BlockingCalls:
         raise_together(real_problems, ArgumentError)
         difference = _first_difference([report.layout for report in reports])
         raise ArgumentError(f"the arrays must match on all ranks, but {difference}")
+
+    def exchange_numbers(self, number: Any) -> list[Any]:
+        """After a failed check, return each rank's `number`. Raise `ArgumentError` unless all have one. Collective."""
+        self._setup_error = None
+        own_report = _Report(None, "the buffer is a scalar, but not on all ranks", number=number)
+        reports = self.transport.exchange(own_report, "exchange their numbers")
+        if any(report.number is None for report in reports):
+            raise_together([report.problem for report in reports], ArgumentError)
+        return [report.number for report in reports]
 
     def _has_program_for(self, call: ValidCall) -> bool:
         return not is_shared(call.algorithm) or not self.not_bounced

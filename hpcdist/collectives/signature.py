@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms.shadowed import refusal_of_shadowed
 from hpcdist.algorithms.table import Trait, canonical_name, family_of, has_trait
 from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
@@ -128,7 +129,7 @@ def problem_of_root(root: Any, size: int) -> str | None:
     return f"root must be a rank in 0..{size - 1}, got {root!r}"
 
 
-def problem_of_options(signature: Signature, transport: Members) -> str | None:
+def problem_of_options(signature: Signature, transport: Members, may_have_shadow: bool = False) -> str | None:
     """Return an error message if the operator or the algorithm is invalid for this call, otherwise None."""
     op = signature.op
     if op == ARRAY_AS_OPERATOR:
@@ -142,6 +143,8 @@ def problem_of_options(signature: Signature, transport: Members) -> str | None:
         return f"op={op!r} is not supported for {signature.dtype}; choose from {', '.join(defined)}"
     if op == "avg" and signature.dtype == "int32" and transport.size > MOST_INT32:
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
+    if not may_have_shadow and (refusal := refusal_of_shadowed(signature.algorithm)):
+        return refusal
     return _problem_of_algorithm(signature, transport)
 
 
@@ -254,8 +257,6 @@ def compare(signatures: Sequence[Signature]) -> None:
     differing = [name for name in compared if len({getattr(signature, name) for signature in signatures}) > 1]
     calls = [", ".join(f"{name}={getattr(signature, name)!r}" for name in differing) for signature in signatures]
     text = format_rank_messages(calls)
-    if "dtype" in differing and all(signature.count == 1 for signature in signatures):
-        text += ". Give a scalar the same type on all ranks, as with float(value); an empty sum() is the int 0"
     raise ArgumentError(f"the ranks do not make the same call. {text}. All must agree before data can move.")
 
 

@@ -6,7 +6,6 @@ thread is idle runs the queue itself, which saves two thread switches.
 
 from __future__ import annotations
 
-import logging
 import math
 import sys
 import threading
@@ -23,7 +22,6 @@ from hpcdist.adapters.backend.collectives import TensorCollectives
 from hpcdist.adapters.backend.link import Link
 from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, LONGEST_NAP, Wait, timed_out
 from hpcdist.adapters.backend.work import Work, completed, recorded_as_wait, untraced
-from hpcdist.algorithms.shadowed import shadow_warnings
 from hpcdist.device.accelerator import use_rank_gpu
 from hpcdist.errors import AgreedError
 from hpcdist.util.backoff import Pace
@@ -109,8 +107,6 @@ class Engine(Generic[L]):
         self._is_closed = self._is_executing = False
         link.attach(self)
         self.collectives.allreduce(torch.zeros(1, dtype=torch.float32, device="cpu"), "sum")  # validates the options
-        for warning in shadow_warnings(algorithm, link.size) if link.rank == 0 else ():
-            logging.getLogger(__name__).warning("hpcdist: %s", warning)
 
     # --- running collectives ---
 

@@ -70,7 +70,7 @@ class Control:
         self._tracked = tracked
         self._gpu = accelerator_of(buffer)
         self._pinned = self._gpu.pinned(buffer.size, buffer.dtype) if self._gpu else buffer
-        self.plan = calls.plan(comm, buffer, **plan_options)
+        self.plan = calls.plan_bucket(comm, buffer, "allreduce", may_have_shadow=has_shadow, **plan_options)
         self._overlaps = bool(self._gpu) or len(set(self.plan.topology)) > 1  # otherwise it takes a microsecond
         self._alarm = ShadowAlarm(comm) if has_shadow else None
 

@@ -11,6 +11,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 import hpcdist
+from hpcdist.collectives.calls import plan_bucket
 from hpcdist.collectives.executor.host.arguments import PENDING
 from hpcdist.collectives.executor.host.bound import HostRun
 from hpcdist.tools.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, FaultResult, Part
@@ -35,7 +36,7 @@ def shadow(comm: MPI.Intracomm, buffer: NDArray) -> Calls:
         add()
 
     return {
-        WITH: partial(step, hpcdist.plan(comm, buffer, algorithm="shadowed:ring")),
+        WITH: partial(step, plan_bucket(comm, buffer, "allreduce", "shadowed:ring", may_have_shadow=True)),
         WITHOUT: partial(step, hpcdist.plan(workers, buffer, algorithm=RING)) if works else bool,
     }
 
