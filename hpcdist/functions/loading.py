@@ -11,6 +11,8 @@ from hpcdist.util.user_code import load_function
 
 Function = Callable[[Any, Any], Any]  # of (comm, buffer)
 
+HOW_TO_BE_LOSSY = "if it loses digits on purpose, set FUNCTION.lossy = True in its file"
+
 
 def load_own_function(name: str) -> Function:
     """Execute the file of explicit:FILE.py:FUNCTION, unless it has already run, and return the function.
@@ -28,3 +30,8 @@ def load_own_function(name: str) -> Function:
     except TypeError:
         raise ValueError(f"{name} must be a function of (comm, buffer), not of {signature}") from None
     return function
+
+
+def is_lossy(name: str) -> bool:
+    """Return whether a user's function declares that it rounds fractions on purpose."""
+    return getattr(load_own_function(name), "lossy", False) is True

@@ -1,6 +1,6 @@
 """Try a user's all-reduce function on what a sweep lacks: fractions, a remainder, unbuffered sends and a busy GPU.
 
-The function may never have been meant for those. So these checks follow the saved results, and can only warn.
+A check may hang, so these follow the saved results. A finding marks the result as wrong, and fails the sweep.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from xxhash import xxh3_64_intdigest
 from hpcdist.algorithms.custom import is_own_function
 from hpcdist.collectives.explicit_code import ExplicitRun
 from hpcdist.device import Accelerator
-from hpcdist.errors import FunctionError
+from hpcdist.errors import HUNG, FunctionError
 from hpcdist.functions.checking import CheckedComm
 from hpcdist.functions.failures import cause_of, how_to_verify
 from hpcdist.functions.known_sums import error_of_sum, random_terms
+from hpcdist.functions.loading import HOW_TO_BE_LOSSY, is_lossy
 from hpcdist.functions.places import place_in
 from hpcdist.kernels.device import cupy_with_gpu
 from hpcdist.kernels.reduce import DTYPES
@@ -40,7 +41,7 @@ from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.text_files import printable
 from hpcdist.util.watchdog import WATCHDOG, current_frames
 
-Store = Callable[[int, str], None]  # saves a warning with the results of a number of ranks
+Store = Callable[[Record, str], None]  # marks a result as wrong, and saves the warning with it
 
 LARGEST = 4 << 20  # bytes; the checks take the largest measured size up to this, because small ones may be special
 PATIENCE = 10.0  # seconds for a check, in addition to `SLOWER` times the function's measured time
@@ -111,12 +112,11 @@ def check(
     comm: MPI.Intracomm,
     records: Sequence[Record],
     accelerator: Accelerator | None,
-    code: int,
-    store: Store = lambda ranks, warning: None,
-) -> None:
-    """Warn once of each function in rank 0's `records` that fails a check. Collective.
+    store: Store = lambda measured, warning: None,
+) -> bool:
+    """Report once each function in rank 0's `records` that fails a check, and return whether all passed. Collective.
 
-    If a function does not return, the job ends here with the exit code `code`.
+    If a function does not return, the job ends here with the exit code `HUNG`.
     """
     buffers = DeviceBuffers(accelerator) if accelerator else Buffers()
     reported: set[str] = set()
@@ -134,7 +134,7 @@ def check(
             if unchecked:
                 hangs += f", before the last check of {', '.join(sorted(unchecked))}"
             notes.number = number
-            end = partial(_end_hang, notes, trial, hangs, store, code)
+            end = partial(_end_hang, notes, trial, hangs, store)
             with _deadline(seconds + (GRACE if comm.rank else 0), end):
                 work = partial(_warning, trial, buffers, notes, seconds - GRACE)
                 warning = run_on(comm, Shape(row.ranks, row.nodes, False), work)
@@ -142,6 +142,9 @@ def check(
                 reported.add(row.algorithm)
                 if comm.rank == 0:
                     _warn(trial, warning, store)
+    if reported and comm.rank == 0:
+        click.echo(printable(f"# FAILED: {', '.join(sorted(reported))}; --no-check skips these checks"))
+    return not reported
 
 
 class _Notes:
@@ -200,7 +203,9 @@ class _DelayedRun(ExplicitRun):
 def _warning(trial: Trial, buffers: Buffers, notes: _Notes, seconds: float, team: MPI.Intracomm) -> str:
     """Run `trial` on the ranks `team`, and return what is wrong, or "". After `seconds`, it is about to be given up."""
     dtype = np.dtype(DTYPES[trial.measured.dtype])
-    terms = random_terms(team.rank, np.dtype(int) if trial.kind == BUSY else dtype).astype(dtype)
+    may_round = is_lossy(trial.measured.algorithm)
+    has_integers = trial.kind == BUSY or (may_round and trial.kind != FRACTIONS)
+    terms = random_terms(team.rank, np.dtype(int) if has_integers else dtype).astype(dtype)
     values = buffers.put(np.resize(terms, trial.length))
     # It is never freed, so that no later communicator gets its stray messages.
     own_comm = CheckedComm.of(team.Dup(), seconds / 2 if trial.kind == UNBUFFERED else 0)
@@ -231,8 +236,9 @@ def _warning(trial: Trial, buffers: Buffers, notes: _Notes, seconds: float, team
         return trial.warning(next(filter(None, failures)))
     if any(unsafes):
         return trial.warning(next(filter(None, unsafes)), is_unsafe=True)
-    if problem := error_of_sum(team, terms, result):
-        return trial.warning(f"{problem}; {MUST_WAIT}" if trial.kind == BUSY else problem)
+    if (has_integers or not may_round) and (problem := error_of_sum(team, terms, result)):
+        advice = {BUSY: f"; {MUST_WAIT}", FRACTIONS: f"; {HOW_TO_BE_LOSSY}"}
+        return trial.warning(problem + advice.get(trial.kind, ""))
     if other := next((rank for rank, digest in enumerate(digests) if digest != digests[0]), 0):
         return trial.warning(f"ranks 0 and {other} round the sums differently, and training needs the same bits on all")
     return ""
@@ -241,7 +247,7 @@ def _warning(trial: Trial, buffers: Buffers, notes: _Notes, seconds: float, team
 def _warn(trial: Trial, warning: str, store: Store) -> None:
     click.echo(printable(f"# warning: {warning}"))
     try:
-        store(trial.measured.ranks, warning)
+        store(trial.measured, warning)
     except (OSError, ValueError) as error:
         click.echo(printable(f"# warning: this could not be saved with the results: {error}"))
 
@@ -270,15 +276,15 @@ def _deadline(seconds: float, give_up: Callable[[], None]) -> Iterator[None]:
         WATCHDOG.abort = usual_abort
 
 
-def _end_hang(notes: _Notes, trial: Trial, problem: str, store: Store, code: int) -> None:
-    """End this rank with the exit code `code`, although its main thread is stuck, and MPI cannot be finalized."""
+def _end_hang(notes: _Notes, trial: Trial, problem: str, store: Store) -> None:
+    """End this rank with the exit code `HUNG`, although its main thread is stuck, and MPI cannot be finalized."""
     if notes.rank == 0:
         _warn(trial, trial.warning("; ".join([problem, *notes.first()])), store)
     if any(name in os.environ for name in OF_MPIRUN):  # mpirun takes an exit without MPI_Finalize for a failure
-        abort_job(code)
+        abort_job(HUNG)
     # After an abort, srun reports the ranks that it has killed, and MPI aborts when a connection closes. So a shell
     # replaces this process, and keeps the connections open until the other ranks have left MPI too.
     for descriptor in os.listdir("/proc/self/fd"):
         with suppress(OSError):
             os.set_inheritable(int(descriptor), True)
-    os.execv("/bin/sh", ["sh", "-c", f"sleep {2 * GRACE:.0f}; exit {code}"])
+    os.execv("/bin/sh", ["sh", "-c", f"sleep {2 * GRACE:.0f}; exit {HUNG}"])

@@ -100,9 +100,9 @@ class Study:
             self._print_files()
         return code
 
-    def store_warning(self, ranks: int, warning: str) -> None:
-        """On rank 0, add a warning to the saved sweep of `ranks` ranks, and to the merged results."""
-        self._sweeps[ranks].store_warning(ranks, warning)
+    def store_warning(self, measured: Record, warning: str) -> None:
+        """On rank 0, mark a result as wrong in its saved sweep and in the merged results."""
+        self._sweeps[measured.ranks].store_warning(measured, warning)
 
     def _print_files(self) -> None:
         names = [name for name in MAIN_FILES if exists(self.folder / name)]

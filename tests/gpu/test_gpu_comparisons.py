@@ -49,5 +49,5 @@ def test_an_average_says_that_it_does_not_run_the_library(comm, caplog, monkeypa
 def test_a_function_is_checked_on_fractions_in_device_memory(comm, capsys, function, is_wrong):
     sweep = Sweep(comm, options(algorithms=(OWN + function,), sizes=(1024,), device="cuda", library=False), gpus.GPU)
     assert sweep.run() == 0
-    function_checks.check(comm, sweep.results, gpus.GPU, 0)
+    assert function_checks.check(comm, sweep.results, gpus.GPU) != is_wrong
     assert ("is wrong for fractions" in capsys.readouterr().out) == (is_wrong and comm.rank == 0)

@@ -37,7 +37,7 @@ def test_only_a_function_that_ignores_the_stream_draws_a_warning(comm, known_awa
     sweep = Sweep(comm, settings, gpus.GPU)
     assert sweep.run() == 0
     lucky = [replace(row, algorithm=RINGS + "ignores_the_stream") for row in sweep.results]
-    function_checks.check(comm, [*sweep.results, *lucky], gpus.GPU, 0, sweep.store_warning)
+    function_checks.check(comm, [*sweep.results, *lucky], gpus.GPU, sweep.store_warning)
     (warning,) = comm.bcast(sweep.report.warnings)
     assert "ignores_the_stream is wrong for a busy stream" in warning
     assert warning.endswith(function_checks.MUST_WAIT)

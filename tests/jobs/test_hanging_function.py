@@ -1,12 +1,13 @@
-"""A function that hangs in a sweep's last check costs neither the results nor the exit code."""
+"""A function that hangs in a sweep's last check fails the job, which keeps its results."""
 
 import json
 import subprocess
 import sys
 
-import pytest
 from support.own_allreduce import OWN
 from support.unsafe_allreduce import RINGS
+
+from hpcdist.errors import HUNG
 
 WITH_SHORT_DEADLINE = """
 from hpcdist.cli.main import main
@@ -22,22 +23,22 @@ def sweep(folder, arguments, ranks=2):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize(("others", "code"), [("", 0), pytest.param(f",{OWN}multiplies", 1, marks=pytest.mark.soak)])
-def test_the_job_ends_with_the_sweeps_own_code(tmp_path, others, code):
-    done = sweep(tmp_path, f"--algorithms {OWN}hangs_at_a_remainder{others} -b 1K -e 1K --json sweep.json")
-    assert done.returncode == code, done.stderr
+def test_the_job_ends_as_hung(tmp_path):
+    done = sweep(tmp_path, f"--algorithms {OWN}hangs_at_a_remainder -b 1K -e 1K --json sweep.json")
+    assert done.returncode == HUNG, done.stderr
     stored = json.loads((tmp_path / "sweep.json").read_text())
     (warning,) = stored["warnings"]
     assert warning in done.stdout
     assert "it hangs, or fails on only some ranks" in warning
     assert "on rank 1, it fails with" in warning
     assert not stored["interrupted"]
+    assert sum(bool(row["wrong"]) for row in stored["results"]) == 1
 
 
 def test_a_study_stores_each_warning_with_its_sweep(tmp_path):
     functions = f"{RINGS}never_waits,{RINGS}waits_for_all_first"
     done = sweep(tmp_path, f"--algorithms {functions} -b 128 -e 128 --study out --ranks 2")
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == HUNG, done.stderr
     (head,) = json.loads((tmp_path / "out/sweep.json").read_text())["sweeps"]
     left_open, hang = head["warnings"]
     assert "never waits" in left_open

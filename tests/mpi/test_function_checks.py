@@ -1,4 +1,4 @@
-"""A user's all-reduce function is tried on fractions and on a length with a remainder, and only draws a warning."""
+"""A user's all-reduce function is tried on fractions and on a length with a remainder, and must pass."""
 
 import re
 
@@ -9,7 +9,6 @@ from support.sweep_cases import options
 from support.unsafe_allreduce import RINGS
 
 import hpcdist
-from hpcdist.functions import known_sums
 from hpcdist.sweep import function_checks
 from hpcdist.sweep.run import Sweep
 
@@ -21,8 +20,11 @@ def warnings_of(comm, capsys, function, file=OWN, **settings):
         comm, options(algorithms=(file + function,), sizes=(comm.size * (1024 if file == OWN else 64),), **settings)
     )
     assert sweep.run() == 0
-    function_checks.check(comm, sweep.results, None, 0)
-    return comm.bcast([line for line in capsys.readouterr().out.splitlines() if "warning" in line])
+    has_passed = function_checks.check(comm, sweep.results, None, sweep.store_warning)
+    warnings = comm.bcast([line for line in capsys.readouterr().out.splitlines() if "warning" in line])
+    assert has_passed == (not warnings)
+    assert comm.bcast(sum(bool(row.wrong) for row in sweep.results)) == len(warnings)
+    return warnings
 
 
 @pytest.mark.parametrize(
@@ -30,6 +32,7 @@ def warnings_of(comm, capsys, function, file=OWN, **settings):
     [
         ("truncates", ("fractions", "off by up to 0.")),
         ("drops_the_remainder", ("ranks do not divide", "off by up to 0.")),
+        ("rounds_and_drops_the_remainder", ("ranks do not divide", "off by up to")),
         ("aborts_at_a_remainder", ("ranks do not divide", "it calls Abort(7)")),
     ],
 )
@@ -68,10 +71,15 @@ def test_a_right_function_draws_no_warning_in_any_dtype(comm, capsys):
     assert warnings_of(comm, capsys, "right", dtype=("float64", "float32", "float16", "bfloat16", "int32")) == []
 
 
-@pytest.mark.parametrize(("function", "is_wrong"), [("right", False), ("truncates", True), ("drops_low_bits", True)])
-def test_training_warns_once_of_wrong_fractions_and_continues(comm, caplog, monkeypatch, function, is_wrong):
-    monkeypatch.setattr(known_sums, "WARNINGS", {})
-    parameters = {name: np.zeros(300, np.float32) for name in "ab"}
-    with hpcdist.DistributedOptimizer(comm, parameters, "sgd", 1.0, algorithm=OWN + function, bucket_bytes=1200):
-        said = [message for message in caplog.messages if "is wrong for fractions" in message]
-    assert len(said) == (is_wrong and comm.rank == 0)
+def test_a_lossy_function_passes_the_sweep_and_trains(comm, capsys):
+    assert warnings_of(comm, capsys, "rounds_on_purpose") == []
+    weights = np.zeros(300, np.float32)
+    with hpcdist.DistributedOptimizer(comm, [weights], "sgd", 1.0, algorithm=OWN + "rounds_on_purpose") as optimizer:
+        optimizer.step([np.full(300, 1000, np.float32)])
+        assert optimizer.weights[0] == pytest.approx(-1000, abs=comm.size)
+
+
+@pytest.mark.parametrize("function", ["truncates", "drops_low_bits"])
+def test_training_refuses_wrong_fractions(comm, function):
+    with pytest.raises(hpcdist.ArgumentError, match=r"is wrong for fractions.*lossy = True"):
+        hpcdist.DistributedOptimizer(comm, [np.zeros(300, np.float32)], "sgd", 1.0, algorithm=OWN + function)

@@ -160,10 +160,10 @@ def test_a_function_on_the_world_is_skipped_on_fewer_ranks(comm, shared):
     assert text.count("communicates on MPI.COMM_WORLD") == 1
 
 
-def test_the_results_name_a_function_that_gets_fractions_wrong(comm, shared):
-    code, text, _ = study(comm, shared, f"{OWN}drops_low_bits", [2])
-    notes = json.loads((shared / "training.json").read_text())["notes"]
-    assert (code, text.count("wrong for fractions"), sum("wrong for fractions" in note for note in notes)) == (0, 1, 1)
+def test_a_function_that_gets_fractions_wrong_fails_the_study(comm, shared):
+    code, text, rows = study(comm, shared, f"ring,{OWN}drops_low_bits", [2])
+    assert (code, {name for ranks, name in rows if ranks > 1}) == (1, {"ring"})
+    assert "wrong for fractions" in text
 
 
 def test_a_time_limit_keeps_the_whole_rounds(comm, shared, clock):

@@ -53,6 +53,17 @@ def drops_low_bits(comm, buffer):
     right(comm, buffer)
 
 
+def rounds_on_purpose(comm, buffer):
+    truncates(comm, buffer)
+
+
+def rounds_and_drops_the_remainder(comm, buffer):
+    truncates(comm, buffer[: buffer.size // comm.size * comm.size])
+
+
+rounds_on_purpose.lossy = rounds_and_drops_the_remainder.lossy = True
+
+
 def aborts_at_a_remainder(comm, buffer):
     if buffer.size % comm.size:
         comm.Abort(7)

@@ -35,7 +35,8 @@ def compare(before: Path, after: Path) -> None:
     Between two files of `hpcdist sweep --json`, a measurement counts as faster or slower if the medians differ by more
     than 5 % and by more than the noise of both sweeps. The noise is the ratio of the median to the fastest sample, or
     the run-to-run spread of a sweep with --repeat. A larger difference within the noise is undecided. In logs, the
-    times must differ by more than 10 %. The exit code is 1 if any measurement is slower.
+    times must differ by more than 10 %. The exit code is 1 if any measurement is slower, or if the later sweep has
+    wrong results.
     """
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))
@@ -56,7 +57,7 @@ def compare(before: Path, after: Path) -> None:
     alone = len(old) + len(new) - 2 * len(pairs)
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")
-    sys.exit(int(any(verdict(*pair) == "slower" for pair in pairs)))
+    sys.exit(int(any(record.wrong for record in new) or any(verdict(*pair) == "slower" for pair in pairs)))
 
 
 def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = False) -> list[tuple[Record, Record]]:

@@ -67,6 +67,13 @@ def test_the_exit_code_says_whether_any_is_slower(tmp_path):
     assert "2 even" in compare(tmp_path / "a.json", tmp_path / "a.json").output
 
 
+def test_wrong_results_fail_the_comparison_unless_they_were_mended(tmp_path):
+    right, wrong = tmp_path / "right.json", tmp_path / "wrong.json"
+    swept(right, 4, 10.0)
+    swept(wrong, 4, 10.0, wrong=3)
+    assert (compare(right, wrong).exit_code, compare(wrong, right).exit_code) == (1, 0)
+
+
 def test_unmatched_cases_are_counted_and_no_common_case_is_an_error(tmp_path):
     a, b, c = (tmp_path / f"{name}.json" for name in "abc")
     swept(a, 4, 10.0)
