@@ -49,6 +49,8 @@ def global_sum(comm: MPI.Comm, x: Any) -> float:
 
 
 def _floats(x: Any) -> NDArray:
+    if isinstance(x, list | tuple) and any(hasattr(kind, "compressed") for kind in set(map(type, x))):
+        x = np.ma.array(x)  # `np.array` would drop the members' masks
     is_masked = hasattr(x, "compressed")  # `np.ma` is slow to import
     values = on_host(x.compressed() if is_masked else as_array(x))
     if values.size and values.dtype.name not in FLOATS:

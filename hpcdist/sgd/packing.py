@@ -87,7 +87,8 @@ class Packer:
         """Take the remaining gradients, and complete all buckets, also after a problem, so that no rank waits."""
         if not self.taken and share:
             leaves = self._structure.leaves(rest)
-            if leaves:  # the usual case: all gradients at once, which takes no Python for each layer
+            # The usual case: all gradients at once, which takes no Python for each layer.
+            if leaves and not _has_masked_array(leaves):
                 self._look_for_jax(leaves)
                 self._gradients.reduce_all(lambda bucket: self._pack(bucket, leaves, share))
                 return
@@ -121,6 +122,8 @@ class Packer:
         target = self._views[number]
         if gradient is not None:
             gradient = as_array(gradient)
+            if hasattr(gradient, "hardmask") and np.ma.is_masked(gradient):
+                self._note(f"the gradient of {self._layers[number].name!r} has masked values; pass gradient.filled(0)")
             self._note(problem_with_gradient(self._layers[number].name, gradient, target))
         if gradient is None or self.problem or not share:  # the mean of no samples may be NaN
             target[...] = 0
@@ -132,6 +135,10 @@ class Packer:
 
     def _note(self, problem: str) -> None:
         self.problem = self.problem or problem
+
+
+def _has_masked_array(leaves: Iterable[Any]) -> bool:
+    return "numpy.ma" in sys.modules and any(hasattr(kind, "hardmask") for kind in set(map(type, leaves)))
 
 
 class GpuBucket:

@@ -15,6 +15,11 @@ COMM = MPI.COMM_WORLD
 IS_LAST = COMM.rank == COMM.size - 1
 
 
+def step_with(comm, gradient):
+    with hpcdist.DistributedOptimizer(comm, [np.zeros(gradient.shape)], "sgd", 0.1) as optimizer:
+        optimizer.step([gradient])
+
+
 @pytest.mark.parametrize(
     "call",
     [
@@ -27,6 +32,7 @@ IS_LAST = COMM.rank == COMM.size - 1
         explicit.allreduce,
         lambda comm, array: hpcdist.allreduce(comm, [np.ones(2), array]),
         lambda comm, array: hpcdist.allreduce(comm, {"count": 1, "field": array}),
+        step_with,
     ],
 )
 def test_masked_values_on_one_rank_are_refused_on_all(call):
@@ -40,6 +46,10 @@ def test_masked_values_on_one_rank_are_refused_on_all(call):
 def test_each_explicit_phase_refuses_masked_values(phase):
     with pytest.raises(hpcdist.ArgumentError, match=r"filled\(0\)"):
         phase(COMM, np.ma.masked_less([1.0, -1.0], 0))
+
+
+def test_global_sum_leaves_out_the_masked_values_in_a_list():
+    assert hpcdist.global_sum(COMM, [np.ma.masked_less([1.0, -9.0], 0), np.ones(2)]) == 3 * COMM.size
 
 
 def test_explicit_accepts_a_masked_array_that_hides_nothing():
