@@ -54,7 +54,7 @@ class ShardedExperts(nn.Module):
         agree_on(comm, {"the number of experts": count}, ArgumentError)
         self.mine = range(count * comm.rank // comm.size, count * (comm.rank + 1) // comm.size)
         self._dispatchers: dict[tuple[int, torch.dtype], Dispatcher] = {}
-        self._checked: list[int] = []  # the IDs of the DDP wrapper and the parameters in the latest pass
+        self._checked: list[int] = []  # the latest pass's grad mode, and the IDs of DDP and the parameters
         self._shard(is_new=True)
         self._distinct = self._count_distinct()
 
@@ -88,7 +88,7 @@ class ShardedExperts(nn.Module):
     def _check(self, parameters: list[nn.Parameter]) -> None:
         """Report changes to the model that would make training wrong. Collective in the first pass."""
         ddp = getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
-        checked = [*map(id, (ddp, *parameters))]
+        checked = [torch.is_grad_enabled(), *map(id, (ddp, *parameters))]
         if self._comm.size == 1 or checked == self._checked:
             return
         remedy = "call exclude_from_ddp on the module that DDP wraps, after the last change to the model"
@@ -96,8 +96,8 @@ class ShardedExperts(nn.Module):
         names = {name for name, each in ddp.module.named_parameters() if each in own} if ddp else set()
         if ddp and (mixed := names.difference(ddp.parameters_to_ignore)):
             raise ArgumentError(f"DDP mixes {min(mixed)} with the other ranks' experts; {remedy}")
-        if not all(hasattr(each, WHOLE_SHAPE) for each in parameters):
-            logger.warning("hpcdist: warning: an expert has new parameters, which are not sharded; %s", remedy)
+        if torch.is_grad_enabled() and not all(hasattr(each, WHOLE_SHAPE) for each in parameters):
+            raise ArgumentError(f"an expert has new parameters, which are not sharded; {remedy}, even without DDP")
         if not self._dispatchers and self._count_distinct() < self._distinct and self._comm.rank == 0:
             logger.warning("hpcdist: warning: some experts have become equal; initialize them before ShardedExperts")
         self._checked = checked

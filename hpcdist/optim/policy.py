@@ -93,6 +93,7 @@ class Policy:
         samples: The total number of samples in the run.
         warmup: The number of linear warm-up steps. The first has the learning rate `rate / warmup`.
         most: The maximum batch size, for schedules that grow the batch.
+        keeps_momentum: Whether the optimizer has a given momentum, which the schedule must not vary.
     """
 
     name: str
@@ -101,6 +102,7 @@ class Policy:
     samples: int
     warmup: int = 0
     most: int = 1 << 62
+    keeps_momentum: bool = False
 
     def at(self, step: int, seen: int, noise: float = math.nan) -> StepParams:
         """Return the learning rate, batch size and momentum of the next step.
@@ -157,7 +159,7 @@ class Policy:
 
     def _momentum(self, params: StepParams) -> StepParams:
         """Set the momentum in `params` for the one-cycle schedule, where it falls as the learning rate rises."""
-        if self.name != ONE_CYCLE:
+        if self.name != ONE_CYCLE or self.keeps_momentum:
             return params
         light, heavy = ONE_CYCLE_MOMENTUM
         return params._replace(momentum=heavy - (heavy - light) * min(1.0, params.rate / self.rate))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain
 from numbers import Integral, Real
 from typing import Annotated, Any
 
@@ -87,16 +87,6 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
     return arrays
 
 
-def overlap_warnings(arrays: Mapping[str, Array]) -> Iterator[str]:
-    """Yield a warning if two parameters share elements. A program may have meant that only for their initial values."""
-    writable = {name: array for name, array in arrays.items() if getattr(array.flags, "writeable", True)}
-    for one, other in islice(tied_pairs(writable), 1):
-        yield (
-            f"warning: {one!r} and {other!r} overlap, but are trained as separate arrays, so read them from the "
-            "container. To tie them, pass the whole once, with the sum of the gradients"
-        )
-
-
 def setting_warnings(
     settings: Settings, layers: Sequence[Layer], sampler: DistributedSampler | None, ranks: int
 ) -> Iterator[str]:
@@ -151,6 +141,12 @@ def _problems_with_parameters(parameters: Any, leaves: list[tuple[str, Any]]) ->
         elif array.size and (owner := owners.setdefault(address_of(array), name)) != name:
             yield f"{owner!r} and {name!r} are the same array; pass it once, with the sum of its gradients"
         names.add(name)
+    writable = {name: leaf for name, leaf in leaves if as_array(leaf) is leaf}
+    for one, other in tied_pairs(writable):
+        yield (
+            f"{one!r} and {other!r} overlap. To tie them, pass the whole once, with the sum of the gradients; to train "
+            f"them apart, pass a .copy() of {other!r}"
+        )
 
 
 def _problems_with_settings(parameters: Mapping[str, Array], settings: Settings, sampler: Any) -> Iterator[str]:

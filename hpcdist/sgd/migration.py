@@ -3,6 +3,8 @@
 A state continues with today's methods. Those that have been corrected leave a mark in it: dgc since 0.7.0, and the
 codecs `CORRECTED` since 0.10.0. The mark is absent or 0 in an earlier state, and in one that a release up to 0.11.0
 continued from it. The digests in a stored verify.json cover the marks, so every state must keep them.
+
+The mark of onebit is 2 if the default momentum is the codec's. A run with 1 began with the optimizer's, and keeps it.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from hpcdist.sgd.reduction.reducer import Reducer
 
 CORRECTED = (methods.ONE_BIT, methods.LOW_RANK, "qsgd", "terngrad")
 RESIDUAL = "lost"
+OPTIMIZERS_MOMENTUM, CODECS_MOMENTUM = 1, 2  # values of the mark
 
 
 class Migrated(NamedTuple):
@@ -31,21 +34,26 @@ class Migrated(NamedTuple):
     Attributes:
         state: The state. The stored one is unchanged.
         warning: How the method differs from the one that the stored run had, or "".
-        is_marked: Whether later states get the mark. They do not if it would be their only difference.
+        mark: That of later states. It stays 0 if it would be their only difference.
     """
 
     state: dict[str, Any]
     warning: str = ""
-    is_marked: bool = True
+    mark: int = 1
 
 
 # --- DistributedOptimizer ---
 
 
-def optimizer_marks(codec: str, is_marked: bool) -> Entries:
+def current_mark(codec: str) -> int:
+    """Return the mark of a new run."""
+    return CODECS_MOMENTUM if methods.family_of(codec) == methods.ONE_BIT else OPTIMIZERS_MOMENTUM
+
+
+def optimizer_marks(codec: str, mark: int) -> Entries:
     """Return the mark for an optimizer's state, if its codec has one."""
     name = _mark_of(codec)
-    return {name: np.array([is_marked], np.int64).view(ZeroIfAbsent)} if name else {}
+    return {name: np.array([mark], np.int64).view(ZeroIfAbsent)} if name else {}
 
 
 def unused_directions(codec: str, reducer: Reducer, output_axis: int | None) -> Entries:
@@ -66,8 +74,10 @@ def current_optimizer_state(
     """Return an optimizer's state of any release in today's structure. This does not communicate."""
     state = {ASSIGNED_RATE: np.zeros(1), MISSED: np.zeros(len(_layers_of(reducer)), np.int64), **stored}
     mark = _mark_of(codec)
-    if not mark or (mark in state and state[mark][0]):
+    if not mark:
         return Migrated(state)
+    if mark in state and state[mark][0]:
+        return Migrated(state, mark=int(state[mark][0]))
     family = methods.family_of(codec)
     if family == methods.ONE_BIT and CODEC + RESIDUAL in state:
         state[CODEC + RESIDUAL] = _in_column_order(state[CODEC + RESIDUAL], reducer, output_axis)
@@ -77,7 +87,7 @@ def current_optimizer_state(
             if name not in earlier:
                 state[CODEC + name] = np.zeros(shape, np.float32)  # the next step draws them
     warning = _warning(codec, reducer, output_axis)
-    return Migrated(state, warning, is_marked=bool(warning))
+    return Migrated(state, warning, current_mark(codec) if warning else 0)
 
 
 def _mark_of(codec: str) -> str:
@@ -114,7 +124,7 @@ def current_hook_state(stored: Mapping[str, Any], codec: str, reducer: Reducer) 
     if stored.get(HOOK_MARK) or methods.family_of(codec) not in CORRECTED:
         return Migrated(dict(stored))
     warning = _warning(codec, reducer, FIRST_AXIS)
-    return Migrated(dict(stored), warning, is_marked=bool(warning))
+    return Migrated(dict(stored), warning, int(bool(warning)))
 
 
 # --- both ---
@@ -126,7 +136,7 @@ def _warning(codec: str, reducer: Reducer, output_axis: int | None) -> str:
     if family == methods.DEEP:
         change = "dgc now has a stronger weight decay, and shorter steps with LARS"
     elif family == methods.ONE_BIT:
-        change = "onebit now sends one bit per value instead of two, and needs a momentum of at most 0.7"
+        change = "onebit now sends one bit per value instead of two, and needs a momentum of at most 0.7, its default"
     elif family == methods.LOW_RANK:
         if _directions(codec, reducer, output_axis) == _directions(codec, reducer, LAST_AXIS):
             return ""

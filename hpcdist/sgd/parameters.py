@@ -1,7 +1,8 @@
 """Keep a program's own arrays in step with the flat parameters of a `DistributedOptimizer`.
 
 The leaves of the program's containers become views of the flat buffer. An array that is assigned in their place is
-adopted, and an original that the program still refers to gets a copy of each update.
+adopted, and an original that the program still refers to gets a copy of each update. Only a step adopts: until then,
+the program may hold the views, to put them back.
 """
 
 from __future__ import annotations
@@ -9,26 +10,32 @@ from __future__ import annotations
 import logging
 import sys
 import weakref
+import zlib
 from collections.abc import Callable, Iterator
+from functools import cached_property, reduce
 from itertools import repeat, zip_longest
-from operator import call, is_
-from typing import Any
+from operator import call, getitem, is_
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcdist.checkpoint.finite import require_finite
 from hpcdist.device import accelerator_of
 from hpcdist.device.buffers import address_of
-from hpcdist.device.transfers import like
+from hpcdist.device.transfers import like, on_host
+from hpcdist.errors import ArgumentError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.models.model import views
 from hpcdist.optim.layers import is_on_gpu
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.tiles import LAYER, tile_table
-from hpcdist.sgd import tree
-from hpcdist.sgd.weights import Weights
+from hpcdist.sgd import live, tree
+from hpcdist.sgd.weights import PARAMETERS, Weights
 
 logger = logging.getLogger(__name__)
+
+SAMPLED = 4  # elements of each layer in `BoundParameters.checksum`
 
 Reference = Callable[[], Array]  # gives an array as long as the program can see its memory, and None afterwards
 
@@ -48,6 +55,13 @@ def originals_of(view: Array) -> list[Array]:
     return [array for array in map(call, _ORIGINALS.get(id(view), ())) if array is not None]
 
 
+class Shown(NamedTuple):
+    """The assigned values that were last copied to a state's entry. Copying them again would undo a restore."""
+
+    values: Array
+    entry: Array
+
+
 class BoundParameters:
     """The program's parameters, bound to `weights`.
 
@@ -59,6 +73,7 @@ class BoundParameters:
     Attributes:
         views: A view of `weights.master` for each name.
         structure: That of `root`.
+        has_adopted: Whether the latest `adopt_changes` has found an assignment.
     """
 
     def __init__(self, root: Any, weights: Weights, warns: bool) -> None:
@@ -66,6 +81,11 @@ class BoundParameters:
         self._weights = weights
         self._warns = warns
         self._was_kept = False
+        self._is_lent = False  # whether the program has `root` only from `containers`
+        self.has_adopted = False
+        self._routes = dict(tree.routes_of(root))
+        self._stand_ins: dict[str, Reference] = {}  # the entries that a state has had for assigned layers
+        self._shown: dict[str, Shown] = {}  # since the last step
         self.views = views(weights.master, {name: layer.shape for name, layer in weights.layers.items()})
         self.structure = tree.Structure(root, [*self.views])
         by_layer = [self._originals_of(name, leaf) for name, leaf in tree.leaves_of(root) if name in self.views]
@@ -113,6 +133,7 @@ class BoundParameters:
         """Copy in what the program has assigned to its containers, or to a shared layer. Return a problem, or ""."""
         if self._shared:
             self._synchronize()
+        self.has_adopted = False
         leaves = self.structure.leaves(self._root)
         if leaves and all(map(is_, leaves, self._in_root)):
             return self._conflict
@@ -126,18 +147,20 @@ class BoundParameters:
                 assigned.append((view, like(view, array).copy()))  # it may be the view of another layer
         for view, values in assigned:
             view[...] = values
+        self.has_adopted = bool(assigned)
         self.put_views()
         return self._conflict
 
-    def warn_if_dropped(self) -> None:
-        """Warn if the program has let go of its container since the last call, as `w = tree_map(f, w)` does."""
+    def problem_if_dropped(self) -> str:
+        """Return a problem if the program has let go of its container since the last call, as `w = clip(w)` does."""
         was_kept = self._was_kept
         self._was_kept = self._is_kept()
-        if was_kept and not self._was_kept and self._warns:
-            logger.warning(
-                "hpcdist: the program no longer has the container whose arrays the optimizer trains. To replace the "
-                "parameters, assign into it, as in `parameters.update(new)` or `parameters[:] = new`"
+        if was_kept and not self._was_kept and not self._is_lent:
+            return (
+                "the program no longer has the container whose arrays the optimizer trains. Keep it, and replace the "
+                "parameters by assigning into it: `parameters.update(new)` or `parameters[:] = new`"
             )
+        return ""
 
     def _is_kept(self) -> bool:
         return sys.getrefcount(self._root) > 2  # this object's reference, and the argument's
@@ -147,8 +170,18 @@ class BoundParameters:
         self._weights.refresh_all()
         if self._copies:
             self._copies = [originals for originals in self._copies if originals.update()]
+        if self._stand_ins:
+            self._update_stand_ins()
         if self._shared:
             self._synchronize()
+
+    def _update_stand_ins(self) -> None:
+        self._shown.clear()
+        for name, reference in [*self._stand_ins.items()]:
+            if (stand_in := reference()) is None:
+                del self._stand_ins[name]
+            else:
+                stand_in[...] = self.views[name]
 
     def close(self) -> None:
         """Stop sharing layers with other optimizers."""
@@ -156,6 +189,75 @@ class BoundParameters:
         for layer in self._shared.values():
             del layer.names[self]
         self._shared.clear()
+
+    def checksum(self, is_complete: bool) -> int:
+        """Return a checksum of all weights, or of a few elements of each layer."""
+        master = self._weights.master
+        return zlib.crc32(on_host(master if is_complete else master.take(self._sampled)))
+
+    @cached_property
+    def _sampled(self) -> Array:
+        layers = [layer for layer in self._weights.layers.values() if layer.size]
+        places = [np.linspace(layer.start, layer.stop - 1, SAMPLED) for layer in layers]
+        return like(self._weights.master, np.array(places, np.int64).ravel())
+
+    # --- reading between two steps ---
+
+    def present(self, name: str) -> Array:
+        """Return the array that has a layer's value: its view, or what the program has assigned in its place."""
+        if name in self._shared:
+            self._synchronize()
+        view = self.views[name]
+        try:
+            leaf = reduce(getitem, self._routes[name], self._root)
+        except (LookupError, TypeError):  # a layer that has been removed keeps its value
+            return view
+        if leaf is self._in_root[self._weights.layers[name].number]:
+            return view
+        if getattr(leaf, "shape", None) != view.shape:
+            raise ArgumentError(f"parameters[{name!r}] must keep its shape {view.shape}")
+        return like(view, leaf).astype(view.dtype, copy=False)
+
+    def containers(self) -> Any:
+        """Return the program's own containers."""
+        if self._shared:
+            self._synchronize()
+        self._is_lent |= not (self._was_kept or self._is_kept())
+        return tree.shared_with(self._root, self.views)
+
+    def cast(self, name: str) -> Array:
+        """Return a layer of `weights.compute`, after bringing it up to date."""
+        cast = self._cast_views[name]
+        cast[...] = self.present(name)
+        return cast
+
+    @cached_property
+    def _cast_views(self) -> dict[str, Array]:
+        return views(self._weights.compute, {name: view.shape for name, view in self.views.items()})
+
+    def with_present_entries(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a state whose entries of the parameters have the `present` values whenever they are read."""
+        return live.LiveDict(state | {PARAMETERS + name: view for name, view in self.views.items()}, self._entry)
+
+    def _entry(self, key: Any, stored: Any) -> Any:
+        name = str(key).removeprefix(PARAMETERS)
+        if name == key or name not in self.views:
+            return stored
+        view = self.views[name]
+        stand_in = self._stand_ins[name]() if name in self._stand_ins else None
+        if stored is not view and stored is not stand_in:
+            return stored  # the program has replaced the entry
+        if (values := self.present(name)) is view:
+            return view
+        # Not the assigned array itself: a restore fills an entry, and the entry must follow the later steps.
+        if stand_in is None:
+            stand_in = np.zeros_like(view)
+            require_finite(stand_in)
+            self._stand_ins[name] = weakref.ref(stand_in)
+        if name not in self._shown or _differs(self._shown[name].values, values):
+            stand_in[...] = values
+            self._shown[name] = Shown(values.copy(), stand_in)
+        return stand_in
 
     # --- two optimizers at once ---
 

@@ -1,4 +1,4 @@
-"""Warnings about settings of an optimizer, a schedule or a codec that have no effect, or another than they name."""
+"""How the settings of an optimizer, a schedule and a codec go together: a default, and warnings."""
 
 from __future__ import annotations
 
@@ -12,38 +12,34 @@ from hpcdist.sgd.reduction import methods
 if TYPE_CHECKING:
     from hpcdist.optim.layers import Layer
 
-HEAVY_BALL = {"sgd": 0.0, "momentum": 0.9, "lars": 0.9, "rmsprop": 0.0}  # with their default momentum
+HEAVY_BALL = {"sgd": 0.0, "momentum": 0.9, "nesterov": 0.9, "lars": 0.9, "rmsprop": 0.0}  # with their default momentum
 ONE_BIT_MOMENTUM = 0.7  # the most that tolerates the delay of error feedback; see docs/methods.md
 
 
-def momentum_warnings(optimizer: str, momentum: float | None, schedule: str, codec: str) -> Iterator[str]:
-    """Warn if the momentum in use is not the one that the settings name, or is too high for the codec.
+def codec_momentum(optimizer: str, schedule: str, codec: str) -> float | None:
+    """Return the default momentum with `codec`, or None if that of the optimizer and the schedule suits it."""
+    if methods.family_of(codec) != methods.ONE_BIT or optimizer not in HEAVY_BALL:
+        return None
+    usual = HEAVY_BALL[optimizer]
+    return min(usual, ONE_BIT_MOMENTUM) if usual > ONE_BIT_MOMENTUM or schedule == ONE_CYCLE else None
 
-    `momentum` is the user's, or None.
-    """
-    in_use = HEAVY_BALL.get(optimizer, 0.0) if momentum is None else momentum
-    if schedule == ONE_CYCLE:
-        cycle = "the schedule one-cycle varies the momentum between {} and {}".format(*ONE_CYCLE_MOMENTUM)
-        if momentum is not None:
-            yield f"warning: {cycle}, so the momentum {momentum:g} has no effect"
-        elif HEAVY_BALL.get(optimizer) == 0:
+
+def momentum_warnings(optimizer: str, momentum: float | None, schedule: str, codec: str) -> Iterator[str]:
+    """Warn if the schedule adds a momentum, or if the user's `momentum` is too high for the codec."""
+    is_one_bit = methods.family_of(codec) == methods.ONE_BIT
+    if momentum is None:
+        if schedule == ONE_CYCLE and HEAVY_BALL.get(optimizer) == 0 and not is_one_bit:
+            cycle = "the schedule one-cycle varies the momentum between {} and {}".format(*ONE_CYCLE_MOMENTUM)
             yield f"warning: {cycle}, also for {optimizer}, which otherwise has none"
-        in_use = max(ONE_CYCLE_MOMENTUM)
-    family = methods.family_of(codec)
-    if family == methods.ONE_BIT and optimizer in HEAVY_BALL and in_use > ONE_BIT_MOMENTUM:
+    elif is_one_bit and optimizer in HEAVY_BALL and momentum > ONE_BIT_MOMENTUM:
         yield (
-            f"warning: onebit delays gradients, so it can lose accuracy or diverge at a momentum of {in_use:g}; use "
+            f"warning: onebit delays gradients, so it can lose accuracy or diverge at a momentum of {momentum:g}; use "
             f"at most {ONE_BIT_MOMENTUM}"
         )
-    if family == methods.DEEP and optimizer == "nesterov":
-        yield "warning: dgc applies plain momentum in place of Nesterov's"
 
 
 def codec_warnings(codec: str, first_step: int, steps: int | None, replicas: int) -> Iterator[str]:
-    """Warn if a codec that is to begin with `first_step` never does in a run of `steps`, or ignores its argument."""
-    family, _, argument = codec.partition(":")
-    if family == methods.ONE_BIT and argument:
-        yield f"warning: the codec onebit takes no argument, so {argument} has no effect"
+    """Warn if a codec that is to begin with `first_step` never does in a run of `steps`."""
     if replicas == 1:
         yield f"warning: the codec {codec} compresses no message, because the model has only one replica"
     elif steps is not None and steps < first_step:

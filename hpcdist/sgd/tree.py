@@ -19,13 +19,13 @@ def leaves_of(node: Any, path: str = "", names: Container[str] = ()) -> Iterator
     if not is_branch(node) or (path and path in names):
         yield path, node
         return
-    for key, child in _children(node):
+    for key, child in children_of(node):
         yield from leaves_of(child, path_of(path, key), names)
 
 
 def put_leaves(root: Any, leaves: Mapping[str, Any], path: str = "") -> None:
     """Put `leaves` in place of those with their names. A tuple is rebuilt if it is in a dict or a list."""
-    for key, child in _children(root):
+    for key, child in children_of(root):
         if isinstance(root, MutableMapping | list):
             root[key] = _replaced(child, leaves, path_of(path, key))
         elif is_branch(child):
@@ -34,7 +34,7 @@ def put_leaves(root: Any, leaves: Mapping[str, Any], path: str = "") -> None:
 
 def _replaced(node: Any, leaves: Mapping[str, Any], path: str) -> Any:
     if isinstance(node, tuple):
-        return _like(node, [_replaced(child, leaves, path_of(path, key)) for key, child in enumerate(node)])
+        return sequence_like(node, [_replaced(child, leaves, path_of(path, key)) for key, child in enumerate(node)])
     if not is_branch(node):
         return leaves.get(path, node)
     put_leaves(node, leaves, path)
@@ -46,18 +46,29 @@ def irreplaceable(node: Any, path: str = "", can_be_replaced: bool = False) -> s
     if not is_branch(node):
         return set() if can_be_replaced else {path}
     can_change = isinstance(node, MutableMapping | list) or (can_be_replaced and isinstance(node, tuple))
-    return {name for key, child in _children(node) for name in irreplaceable(child, path_of(path, key), can_change)}
+    return {name for key, child in children_of(node) for name in irreplaceable(child, path_of(path, key), can_change)}
 
 
-def copy_with(node: Any, leaves: Mapping[str, Any], path: str = "") -> Any:
-    """Return new containers with the structure of `node`, and with `leaves` in place of those with their names."""
+def shared_with(root: Any, leaves: Mapping[str, Any], path: str = "") -> Any:
+    """Return `root` itself if it can change, or else a copy with `leaves`, which shares the dicts and lists below."""
+    if not is_branch(root):
+        return leaves.get(path, root)
+    if isinstance(root, MutableMapping | list):
+        return root
+    children = {key: shared_with(child, leaves, path_of(path, key)) for key, child in children_of(root)}
+    return children if isinstance(root, Mapping) else sequence_like(root, [*children.values()])
+
+
+def routes_of(node: Any, path: str = "", keys: tuple[Any, ...] = ()) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield the name of each leaf, and the keys that lead to it."""
     if not is_branch(node):
-        return leaves.get(path, node)
-    children = {key: copy_with(child, leaves, path_of(path, key)) for key, child in _children(node)}
-    return children if isinstance(node, Mapping) else _like(node, [*children.values()])
+        yield path, keys
+        return
+    for key, child in children_of(node):
+        yield from routes_of(child, path_of(path, key), (*keys, key))
 
 
-def _like(node: Any, children: list[Any]) -> Any:
+def sequence_like(node: Any, children: list[Any]) -> Any:
     """Return `children` as a list, a tuple or a named tuple, whichever `node` is."""
     if not isinstance(node, tuple):
         return children
@@ -65,7 +76,8 @@ def _like(node: Any, children: list[Any]) -> Any:
     return make(children)
 
 
-def _children(node: Any) -> Iterable[tuple[Any, Any]]:
+def children_of(node: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the key and the value of each item of a branch."""
     pairs = node.items() if isinstance(node, Mapping) else enumerate(node)
     return [*pairs]  # a copy, because `put_leaves` assigns while it iterates
 
@@ -118,7 +130,7 @@ def _edges(nodes: Sequence[tuple[str, Any]], first: int) -> list[tuple[int, Any,
     edges = []
     for number, (_, node) in enumerate(nodes[first:], first):
         if is_branch(node):
-            edges += [(number, key, child) for key, child in _children(node)]
+            edges += [(number, key, child) for key, child in children_of(node)]
     return edges
 
 

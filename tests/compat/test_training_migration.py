@@ -1,12 +1,17 @@
 """A training checkpoint of any release opens with today's metadata, and says where the methods have changed."""
 
+import tomllib
+
 import pytest
+import tomli_w
 from support.released import RELEASES, V0_6, V0_7, V0_10, V0_11, found, hpcdist, resume, summary
 
 from hpcdist import checkpoint
+from hpcdist.train.output.migration import current_head
 from hpcdist.train.resuming.reduction_order import stored_execution
 from hpcdist.train.saving.migration import MESH_NOTE, migrated
 from hpcdist.train.saving.state import NOTES
+from hpcdist.train.settings import config_file
 from hpcdist.train.settings.config import Config
 from hpcdist.train.settings.migration import corrections
 
@@ -69,6 +74,34 @@ def test_the_command_that_named_onebit_still_recognizes_its_finished_run(stored)
     output = resume(run, steps=saved.step, codec="onebit")
     assert "keeps its settings" not in output
     assert (summary(run)["resumed_from"], summary(run)["configuration"]["codec"]) == (saved.step, "levels")
+
+
+@pytest.mark.parametrize(
+    ("stored", "present"),
+    [
+        ({"optimizer": "sgd", "momentum": 0.9}, {"momentum": -1}),
+        ({"policy": "one-cycle", "momentum": 0.0}, {"momentum": -1}),
+        ({"codec": "onebit:512", "momentum": 0.5}, {"codec": "onebit"}),
+        ({"codec": "onebit", "momentum": -1.0}, {}),
+    ],
+)
+def test_a_setting_that_its_release_ignored_keeps_its_meaning(stored, present):
+    run = RELEASES / V0_11 / "runs/radix"
+    saved = checkpoint.newest(run / "checkpoints")[0]
+    saved.metadata["configuration"] |= stored
+    head, _ = current_head({"settings": saved.metadata["configuration"], "ranks": [0]})
+    in_file = config_file.parse(tomli_w.dumps(tomllib.loads((run / "config.toml").read_text()) | stored))
+    configs = [Config.for_new_run(in_file)]
+    configs += [
+        Config.after(settings, {}) for settings in (migrated(saved).metadata["configuration"], head["settings"])
+    ]
+    for config in configs:
+        assert {name: getattr(config, name) for name in stored} == stored | present
+
+
+def test_a_file_of_today_or_of_the_user_names_its_momentum():
+    for text in (Config(optimizer="sgd", momentum=0.9).to_toml(), 'optimizer = "sgd"\nmomentum = 0.9'):
+        assert config_file.parse(text)["momentum"] == 0.9
 
 
 def test_frozen_weights_are_widened_only_for_stored_runs():

@@ -56,8 +56,9 @@ def test_a_run_names_its_codec_and_measures_its_bytes(shared, settings, heading,
 
 
 def test_a_preset_sends_one_bit_and_learns(shared):
-    assert "codec onebit from step 1" in printed(shared / "run", preset="synchronous", codec="onebit", momentum=0.7)
+    assert "codec onebit from step 1" in printed(shared / "run", preset="synchronous", codec="onebit")
     assert summary(shared / "run")["codec_share"] < 1 / 19
+    assert summary(shared / "run")["configuration"]["momentum"] == 0.7
     assert summary(shared / "run")["test_accuracy"] > 0.7
 
 
@@ -65,15 +66,19 @@ def test_a_preset_sends_one_bit_and_learns(shared):
     ("settings", "warning"),
     [
         ({"codec": "topk", "warmup": 15}, "the codec topk never starts: its first step is 31"),
-        ({"codec": "onebit"}, "at a momentum of 0.9"),
-        ({"codec": "onebit:512", "momentum": 0.5}, "512 has no effect"),
-        ({"policy": "one-cycle", "momentum": 0.5}, "the momentum 0.5 has no effect"),
+        ({"codec": "onebit", "momentum": 0.9}, "at a momentum of 0.9"),
         ({"policy": "one-cycle", "optimizer": "sgd"}, "also for sgd"),
         ({"preset": "server", "rules": "rate=0.5"}, "the rule rate=0.5 has no effect"),
     ],
 )
 def test_a_setting_that_does_not_do_what_it_says_draws_a_warning(shared, settings, warning):
     assert warning in printed(shared / "run", **settings)
+
+
+def test_sgd_applies_a_given_momentum(shared):
+    for name in ("sgd", "momentum"):
+        printed(shared / name, optimizer=name, momentum=0.5, learning_rate=0.1, epochs=1)
+    assert losses(rows(shared / "sgd")) == losses(rows(shared / "momentum"))
 
 
 CHANGES = {"momentum": 0.5, "beta2": 0.5, "epsilon": 0.1, "trust": 0.5, "weight_decay": 0.1, "clip": 0.01}

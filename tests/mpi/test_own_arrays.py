@@ -172,7 +172,7 @@ def test_two_layers_can_change_places():
     np.testing.assert_equal(weights, [[1, 1], [0, 0]])
 
 
-def test_a_rebound_container_and_a_bypassed_one_give_warnings(caplog):
+def test_a_bypassed_container_gives_a_warning_and_a_rebound_one_is_refused(caplog):
     original = np.zeros(2)
     weights = [original]
     for count, container in enumerate([weights, [original], weights]):
@@ -181,10 +181,11 @@ def test_a_rebound_container_and_a_bypassed_one_give_warnings(caplog):
         assert ("differs from the original" in caplog.text) == (COMM.rank == 0 and count == 2)
     weights = [np.zeros(2)]
     with sgd(weights) as optimizer:
-        for _ in range(3):
+        optimizer.step([ONES])
+        weights = [weights[0].clip(-1, 1)]
+        assert optimizer.weights[0] is not weights[0]
+        with pytest.raises(ArgumentError, match="no longer has the container"):
             optimizer.step([ONES])
-            weights = [weights[0].clip(-1, 1)]
-    assert caplog.text.count("no longer has the container") == (COMM.rank == 0)
 
 
 def test_pending_jax_calls_read_the_weights_from_before_the_step(monkeypatch):

@@ -36,10 +36,11 @@ def test_arrays_that_own_their_memory_may_swap_or_meet_their_views():
     assert (one == 2 * COMM.size**2).all()
 
 
-def test_parameters_that_partly_overlap_are_trained_apart_with_a_warning(comm, caplog):
+def test_parameters_that_partly_overlap_are_refused_unless_one_is_copied(comm):
     pool = np.zeros(6, np.float32)
-    weights = {"a": pool[:4], "b": pool[2:]}
+    with pytest.raises(hpcdist.ArgumentError, match=r"'a' and 'b' overlap.*copy\(\) of 'b'"):
+        hpcdist.DistributedOptimizer(comm, {"a": pool[:4], "b": pool[2:]}, "sgd", 1.0)
+    weights = {"a": pool[:4], "b": pool[2:].copy()}
     with hpcdist.DistributedOptimizer(comm, weights, "sgd", 1.0) as optimizer:
         optimizer.step({"a": np.ones(4, np.float32), "b": np.full(4, 2, np.float32)})
     assert (weights["a"].tolist(), weights["b"].tolist()) == ([-1] * 4, [-2] * 4)
-    assert ("'a' and 'b' overlap" in caplog.text) == (comm.rank == 0)

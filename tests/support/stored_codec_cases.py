@@ -42,7 +42,7 @@ def assert_a_released_residual_is_reordered(comm, put, folder, stored):
         run.finish()
         state = host_state(optimizer)
     assert state["codec/lost"].tolist() == [*residual[:192].reshape(16, 12).T.ravel(), *residual[192:]]
-    assert state[MARK].tolist() == [1]
+    assert state[MARK].tolist() == [2]
 
 
 def assert_a_residual_returns_to_its_own_weights(comm, put, folder):

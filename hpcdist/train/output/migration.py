@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from hpcdist.train.settings.config import Config
-from hpcdist.train.settings.migration import completed, corrections
+from hpcdist.train.settings.migration import completed, corrections, ignored_settings
 
 if TYPE_CHECKING:
     from hpcdist.train.output.log import Row
@@ -26,5 +26,8 @@ def current_head(head: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     Format 1 has no key "format". Its settings show which methods the launch had.
     """
     stored = head["settings"]
-    warnings = [] if "format" in head else corrections(stored, len(head["ranks"]))
+    warnings = []
+    if "format" not in head:
+        warnings = corrections(stored, len(head["ranks"]))
+        stored = stored | ignored_settings(stored)
     return {"device": Config.device, **head, "settings": completed(stored, Config().lasting())}, warnings

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from hpcdist.device.paths import PEER
-from hpcdist.sgd.reduction.methods import family_of
+from hpcdist.optim.policy import ONE_CYCLE
+from hpcdist.sgd.reduction.methods import family_of, without_idle_argument
 from hpcdist.train.settings.config import AUTO, NONE, Config
 
 # With these, a run had the methods of 0.6.0 or of 0.9.0. So had a run that lacks them, unless it is marked as newer.
@@ -14,6 +15,7 @@ OLD_ARITHMETIC, OLD_METHODS = "legacy_arithmetic", "legacy_methods"
 RETIRED = (OLD_ARITHMETIC, OLD_METHODS, "reading_rules")
 # For a run that was stored before a setting existed, the value that describes how that run behaved.
 BEFORE_INTRODUCTION = {"preprocess": NONE, "cast": True, "widen_frozen": True}
+IN_EVERY_FILE = {"momentum", "segment", "selection", "partner_dir", "keep", "resume"}  # that a release has written
 
 
 def current_keys(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -24,6 +26,28 @@ def current_keys(stored: Mapping[str, Any]) -> dict[str, Any]:
     return settings
 
 
+def ignored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return today's values for those settings of an unmarked run that its release has ignored."""
+    settings: dict[str, Any] = {}
+    momentum = stored.get("momentum", -1)
+    was_ignored = stored.get("policy") == ONE_CYCLE or (stored.get("optimizer") == "sgd" and momentum != 0)
+    if was_ignored and isinstance(momentum, int | float) and momentum >= 0:
+        settings["momentum"] = Config.momentum
+    if (codec := without_idle_argument(stored.get("codec", ""))) != stored.get("codec", ""):
+        settings["codec"] = codec
+    return settings
+
+
+def current_file(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a config file, with the meaning that they had if 0.11.0 or earlier has written it."""
+    return current_keys(document) | _ignored_in_file(document)
+
+
+def _ignored_in_file(document: Mapping[str, Any]) -> dict[str, Any]:
+    is_old = document.keys() >= IN_EVERY_FILE and "encoding" not in document  # the first setting after 0.11.0
+    return ignored_settings(document) if is_old else {}
+
+
 def completed(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored run's settings with a value for each of `defaults`."""
     return {**defaults, **BEFORE_INTRODUCTION, **current_keys(stored)}
@@ -31,11 +55,14 @@ def completed(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[st
 
 def ignored_keys(document: Mapping[str, Any], file: object) -> list[str]:
     """Return a warning for each key of a config file that asks for methods that no longer exist."""
-    return [
+    warnings = [
         f"warning: {name} in {file} is ignored; the run uses the present methods"
         for name in (OLD_ARITHMETIC, OLD_METHODS)
         if document.get(name)
     ]
+    if "momentum" in _ignored_in_file(document):
+        warnings.append(f"warning: momentum in {file} is ignored, as by the release that wrote it; --momentum applies")
+    return warnings
 
 
 def has_old_codec(stored: Mapping[str, Any], *families: str) -> bool:
@@ -52,7 +79,10 @@ def rounded_at_each_hop(stored: Mapping[str, Any], ranks: int) -> bool:
 def corrections(stored: Mapping[str, Any], ranks: int) -> list[str]:
     """Return a warning for each way in which today's methods differ from those of an unmarked run."""
     changes = _preset_changes(stored) if stored.get("preset") else _synchronous_changes(stored, ranks)
-    return [f"warning: unlike in the release that stored this run, {change}" for change in changes]
+    notes = [f"warning: unlike in the release that stored this run, {change}" for change in changes]
+    if "momentum" in ignored_settings(stored):
+        notes.append(f"this run has ignored its --momentum {stored['momentum']:g}, which applies only if given again")
+    return notes
 
 
 def _synchronous_changes(stored: Mapping[str, Any], ranks: int) -> Iterator[str]:
@@ -61,6 +91,8 @@ def _synchronous_changes(stored: Mapping[str, Any], ranks: int) -> Iterator[str]
             yield "dgc applies the whole weight decay, and takes shorter LARS steps"
         if stored.get("pp", 1) > 1:
             yield "frozen layers count when the stages are cut, and dropout masks may differ"
+    if family_of(stored.get("codec", "")) == "dgc" and stored.get("optimizer") == "nesterov":
+        yield "dgc applies Nesterov's momentum"
     if has_old_codec(stored, "onebit"):
         yield "onebit sends one bit per value; the codec that this run has used is called levels"
     if has_old_codec(stored, "powersgd"):

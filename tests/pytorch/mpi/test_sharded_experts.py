@@ -194,6 +194,8 @@ def test_late_parameters_and_a_late_initialization_are_reported_in_the_first_pas
     for parameter in model.parameters():
         nn.init.normal_(parameter)
     replace_an_expert(model)
-    loss_of(model, 0)
+    with torch.no_grad():
+        loss_of(model, 0)
     assert "have become equal" in COMM.bcast(caplog.text)
-    assert "has new parameters" in caplog.text
+    with pytest.raises(hpcdist.ArgumentError, match="has new parameters"):
+        loss_of(model, 0)
