@@ -74,7 +74,10 @@ def _untagged(tagged: Any) -> Any:
 
 def _known_class(module: str, name: str) -> type:
     kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    is_own = isinstance(kind, type) and kind.__module__.startswith("hpcdist.")
-    if not (is_own and (issubclass(kind, tuple | AgreedError) or is_dataclass(kind))):
-        raise ValueError(f"a rank has sent a {module}.{name}, which is not one of hpcdist's records")
-    return kind  # type: ignore[no-any-return]
+    if isinstance(kind, type) and kind.__module__.startswith("hpcdist.") and _is_record(kind):
+        return kind
+    raise ValueError(f"a rank has sent a {module}.{name}, which is not one of hpcdist's records")
+
+
+def _is_record(kind: type) -> bool:
+    return issubclass(kind, tuple | AgreedError) or is_dataclass(kind)  # a `Failure` names the class of its error

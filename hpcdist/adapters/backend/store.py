@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import selectors
+import socket
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from time import monotonic, sleep
 from typing import Any
@@ -22,12 +26,24 @@ class StoreServer:
 
     def __init__(self, secret: bytes, on_one_host: bool) -> None:
         self._values: dict[str, str] = {}
+        self._connections: list[Connection] = []
         self._clients = selectors.EpollSelector()
-        self.contact = Listener(secret, self._admit, on_one_host).contact
+        self._listener = Listener(secret, self._admit, on_one_host)
+        self.contact = self._listener.contact
+        atexit.register(self._close, os.getpid())
         threading.Thread(target=self._serve, name="hpcdist store", daemon=True).start()
+
+    def _close(self, process: int) -> None:
+        """Disconnect the ranks, which would otherwise wait for a reply while this one waits in MPI_Finalize."""
+        if process == os.getpid():  # a forked child shares the sockets
+            self._listener.close()
+            for connection in [*self._connections]:
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
 
     def _admit(self, _question: JsonRequest, connection: Connection) -> None:
         keep_alive(connection)
+        self._connections.append(connection)
         self._clients.register(connection, selectors.EVENT_READ, connection)
 
     def _serve(self) -> None:
@@ -74,6 +90,11 @@ class PrivateStore(dist.Store):
         super().__init__()
         self._contact, self._secret = contact, secret
         self._idle: list[Connection] = []
+        atexit.register(self._disconnect)
+
+    def _disconnect(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
 
     def _ask(self, *request: Any) -> Any:
         try:

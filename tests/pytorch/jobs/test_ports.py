@@ -3,12 +3,13 @@
 import pickle
 
 import pytest
+from support.virtual_hosts import Cluster, missing
 from test_launching import mpirun, torchrun
 
 pytest.importorskip("torch")
 
 PRELUDE = """
-import os, psutil, torch, torch.distributed as dist
+import os, psutil, pytest, torch, torch.distributed as dist
 os.environ.pop("HPCDIST_INTERFACE", None)
 os.environ.pop("GLOO_SOCKET_IFNAME", None)
 
@@ -19,7 +20,6 @@ def ports():
 OVER_MPI = """
 import socket
 from datetime import timedelta
-import pytest
 from mpi4py import MPI
 from hpcdist.adapters.backend import rendezvous
 from hpcdist.adapters.backend.store import PrivateStore
@@ -60,12 +60,17 @@ dist.destroy_process_group()
 dist.init_process_group("gloo", init_method="mpi://")
 assert not dist.distributed_c10d._get_default_store().check(["old"])
 dist.barrier()
+if rank:
+    with pytest.raises(dist.DistNetworkError):  # rank 0 exits
+        store.get("never set")
 """
 
 OVER_GLOO = """
 dist.init_process_group("hpcdist")
 dist.all_reduce(torch.ones(1), group=dist.new_group())
 assert [port.ip for port in ports()] == ["127.0.0.1"] * 3, ports()  # the watchdog's, and one of Gloo for each group
+with pytest.raises(Exception, match="count"):  # the ranks then exchange their signatures
+    dist.all_reduce(torch.ones(1 + dist.get_rank()))
 dist.destroy_process_group()
 """
 
@@ -102,3 +107,29 @@ def test_anything_else_from_gloo_is_refused(content):
 
     with pytest.raises(ValueError, match=r"can't decode|not one of hpcdist's records|unknown kind"):
         tagged_json.loads(content)
+
+
+BETWEEN_HOSTS = """
+import torch, torch.distributed as dist
+from mpi4py import MPI
+from hpcdist.faults import membership
+from hpcdist.faults.quorum import Rules
+
+members = membership.join(MPI.COMM_WORLD, Rules(least=2))
+assert members.next(60).ranks == (0, 1)
+dist.init_process_group("hpcdist", init_method="mpi://")
+dist.all_reduce(total := torch.ones(1), group=dist.new_group(backend="gloo"))
+assert total == 2
+dist.barrier()
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(missing("--net") is not None, reason="needs virtual hosts")
+def test_the_store_and_the_quorum_servers_are_reached_from_another_host():
+    cluster = Cluster("ports")
+    cluster("up", "--hosts", 2, "--rate", "1gbit")
+    try:
+        cluster("run", "-n", 2, "--", "env", "GLOO_SOCKET_IFNAME=eth0", "python", "-c", BETWEEN_HOSTS)
+    finally:
+        cluster("down")

@@ -11,6 +11,7 @@ from hpcdist import controller
 from hpcdist.controller.attach import STOP, STOP_LIMIT, reach
 from hpcdist.errors import LaunchError
 from hpcdist.tools.bench.harness.processes import EXIT_TIMEOUT, HPCDIST, Process, terminate
+from hpcdist.util.host.interfaces import INTERFACE
 from hpcdist.util.listener import LIMIT
 
 START_TIMEOUT = 120.0  # seconds
@@ -31,7 +32,7 @@ def running(folder: Path, islands: Sequence[int], *options: str) -> Iterator[Pat
     file = folder / "controller.json"
     commands = [(*HPCDIST, "controller", "start", *options)]
     commands += [(*HPCDIST, "run", "-n", str(hosts), "--", *HPCDIST, "controller", "attach") for hosts in islands]
-    jobs = [Process(command, folder=folder).start(stderr=None) for command in commands]
+    jobs = [Process(command, {INTERFACE: "lo"}, folder).start(stderr=None) for command in commands]
     try:
         controller.connect(file, islands=len(islands), timeout=START_TIMEOUT).close()
         yield file
