@@ -87,6 +87,7 @@ def test_unshareable_names_the_kind_of_memory(answer):
     assert driver.unshareable(INSIDE) == "managed memory"
     answer(10, 1)
     assert driver.unshareable(INSIDE) is None
+    assert driver.unshareable(0x1000) == "system memory"
 
 
 def test_unique_name_is_the_device_uuid(answer):
@@ -94,6 +95,5 @@ def test_unique_name_is_the_device_uuid(answer):
 
 
 def test_driver_error_is_reported_by_name(answer):
-    for call in (driver.allocation, driver.unshareable):
-        with pytest.raises(RuntimeError, match=r"of the CUDA driver failed: CUDA_ERROR_INVALID_VALUE \(1\)"):
-            call(0x1000)
+    with pytest.raises(RuntimeError, match=r"of the CUDA driver failed: CUDA_ERROR_INVALID_VALUE \(1\)"):
+        driver.allocation(0x1000)
