@@ -508,7 +508,7 @@ class BlockingCalls:
         """Raise `ArgumentError` on all ranks unless all pass valid, equal lists or dicts of arrays. Collective.
 
         Args:
-            layout: The key, dtype and shape of each array.
+            layout: The key, dtype and shape of each array. A scalar has the dtype None.
             problem: Why this rank's arrays are invalid, if they are.
         """
         key = MISMATCH if problem else identity_of(layout)
@@ -603,7 +603,7 @@ def _first_difference(layouts: Sequence[list[tuple[Any, ...]]]) -> str:
             texts.append("no more")
         else:
             key, dtype, shape = array
-            texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}")
+            texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}" if dtype else f"{key!r} is a scalar")
     return format_rank_messages(texts)
 
 

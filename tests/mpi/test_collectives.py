@@ -160,7 +160,7 @@ UNUSABLE = {
     "text": (lambda: np.zeros(12, "S8"), "buffer has dtype |S8; supported are float64"),
     "the other byte order": (lambda: np.zeros(12, ">f8"), "buffer has dtype >f8"),
     "a masked array": (lambda: np.ma.zeros(12), "buffer is a MaskedArray"),
-    "a list": (lambda: [0.0] * 12, "must be a NumPy or CuPy array, not "),
+    "a list": (lambda: [[0.0] * 6] * 2, "must be a NumPy or CuPy array, not "),
     "device memory": (OnADevice, "buffer is in device memory"),
     "memory that cannot be written": (read_only, "buffer is read-only"),
 }

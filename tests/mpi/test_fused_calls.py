@@ -54,7 +54,8 @@ def test_small_arrays_share_one_call_and_a_repeated_one_is_reduced_once(monkeypa
         ({"a": np.ones(2), "b": np.ones(4)}, r"'b' is float64\[3\]; rank \d: 'b' is float64\[4\]"),
         ({"a": np.ones(2), "c": np.ones(3)}, "'c' is float64"),
         ({"a": np.ones(2)}, "no more"),
-        ({"a": np.ones(2), "b": 1.0}, r"buffer\['b'\]"),
+        ({"a": np.ones(2), "b": 1.0}, "'b' is a scalar"),
+        ({"a": np.ones(2), "b": "text"}, r"buffer\['b'\]"),
         (np.ones(5), "a list or dict of arrays, but not on all ranks"),
     ],
 )
