@@ -47,6 +47,9 @@ def pytest_configure(config):
 
 def pytest_collection_finish():
     """Freeze the imported objects, so that garbage collection scans only the objects that tests create."""
+    from hpcdist.util import shutdown
+
+    shutdown._replace_exit_code = lambda code: None  # tests lose work on purpose, which must not fail pytest
     gc.collect()
     gc.freeze()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from numpy.typing import NDArray
@@ -11,7 +12,7 @@ from hpcdist.checkpoint import nested
 from hpcdist.checkpoint.nested import BYTES, COLLECTIONS, EXACT_INTEGERS, MAPPINGS, decode
 
 __all__ = ["BYTES", "COLLECTIONS", "EXACT_INTEGERS", "MAPPINGS", "decode", "encode"]
-__all__ += ["EXTRA_STATE", "UNSAVED", "encode_supported", "tensor_in", "unsaved_warnings"]
+__all__ += ["EXTRA_STATE", "UNSAVED", "encode_all", "encode_supported", "tensor_in", "unsaved_warnings"]
 
 EXTRA_STATE = "extra_state"  # key in a checkpoint's metadata: {state dict key: encoded value}
 UNSAVED = "unsaved_extra_state"  # key in a checkpoint's metadata: the state dict keys whose values it lacks
@@ -32,20 +33,25 @@ def encode(value: Any) -> Any:
         raise _unsupported(str(error)) from error
 
 
-def encode_supported(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return the encoded form of the values in `state` that `encode` supports, and a warning for each other one."""
+def encode_all(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the encoded form of each value in `state`, or raise ValueError with the key of an unsupported one."""
     encoded = {}
-    warnings = []
     for key, value in state.items():
         try:
+            nested.check_nesting(value, key)
             encoded[key] = encode(value)
-        except (ValueError, RecursionError) as error:
-            reason = error if isinstance(error, ValueError) else _unsupported("a container that holds itself")
-            warnings.append(
-                f"warning: {key} is neither saved nor copied between ranks, so a resumed run starts with its initial "
-                f"value: {reason}"
-            )
-    return encoded, warnings
+        except ValueError as error:
+            raise ValueError(f"{key}: {error}; change what get_extra_state() returns") from error
+    return encoded
+
+
+def encode_supported(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the encoded form of the values that `encode_all` takes, to save a run that another value has stopped."""
+    encoded: dict[str, Any] = {}
+    for key, value in state.items():
+        with suppress(ValueError):
+            encoded |= encode_all({key: value})
+    return encoded
 
 
 def unsaved_warnings(metadata: Mapping[str, Any]) -> list[str]:

@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hpcdist.checkpoint.reader import check_directory
 from hpcdist.util.atomic_files import fsync, opened, write_text
 from hpcdist.util.attribute_cache import refresh_name
 from hpcdist.util.launcher_variables import job_of
@@ -166,6 +167,7 @@ class DeferredFence(Fence):
 
     @retried
     def __init__(self, directory: Path) -> None:
+        check_directory(directory)
         self._open(directory)
         make_folder(directory)
         if not may_write(directory) and not matching(directory, "step-*"):

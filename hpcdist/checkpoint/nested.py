@@ -27,6 +27,7 @@ from hpcdist.checkpoint.migration import current_node
 Node = Any
 
 EXACT_INTEGERS = 1 << 53  # some JSON readers round integers of this size
+MOST_LEVELS = 100  # of nested containers; saving and restoring recurse, several frames for each
 COLLECTIONS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 BYTES: dict[str, type] = {kind.__name__: kind for kind in (bytes, bytearray)}
 MAPPINGS: dict[str, Callable[..., Any]] = {
@@ -73,6 +74,21 @@ def items_of(value: object) -> Mapping[Any, Any] | None:
     if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))
     return value if isinstance(value, Mapping) else None
+
+
+def check_nesting(value: Any, path: str = "", unwrap: Callable[[Any], Any] = lambda item: item) -> None:
+    """Raise ValueError if a container holds itself, or lies too deep. `unwrap` returns the content of an item."""
+
+    def check(container: Any, path: str, above: tuple[int, ...]) -> None:
+        if id(container) in above:
+            raise ValueError(f"{path} cannot be saved: it is a container that holds itself")
+        if len(above) >= MOST_LEVELS:
+            raise ValueError(f"{path:.60}... cannot be saved: containers may be nested at most {MOST_LEVELS} deep")
+        for key, item in (items_of(container) or {}).items():
+            if isinstance(content := unwrap(item), list | tuple | deque | Mapping):
+                check(content, path_of(path, key), (*above, id(container)))
+
+    check(value, path, ())
 
 
 def walk(value: Any, leaf: Callable[[str, Any], Node], path: str = "", takes_subclasses: bool = True) -> Node:

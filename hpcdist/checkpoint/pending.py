@@ -17,7 +17,7 @@ from hpcdist.checkpoint.layout import COMMITTED, directory_name
 from hpcdist.checkpoint.reader import committed
 from hpcdist.checkpoint.saving import FAILED, BackgroundSave
 from hpcdist.util.paths import as_given
-from hpcdist.util.shutdown import UNFINISHED, finish_work
+from hpcdist.util.shutdown import UNFINISHED, fail_at_exit, finish_work
 from hpcdist.util.storage import exists, patiently, poll_intervals, timeout
 
 logger = logging.getLogger(__name__)
@@ -26,6 +26,11 @@ PATIENCE = 60.0  # seconds without growth of the checkpoint's files, after which
 MEASUREMENTS = 10  # of the files' size within that time
 
 atexit.register(finish_work)  # after h5py's import, so that it runs before h5py's own exit handler
+
+
+def is_exiting() -> bool:
+    """Return whether the program has ended. Python ignores the exceptions of what runs after that."""
+    return not threading.main_thread().is_alive()
 
 
 class PendingSave:
@@ -44,9 +49,11 @@ class PendingSave:
         self._observer = threading.Thread(target=self._observe, name="hpcdist checkpoint observer", daemon=True)
         self._observer.start()
         UNFINISHED[self.finish] = os.path.realpath(self._path.parent)
+        if is_exiting():  # an exit handler saves, perhaps after `finish_work` has run
+            self.finish()
 
     def finish(self) -> None:
-        """Wait for the commit as long as the save makes progress, and log an error if there is none."""
+        """Wait for the commit as long as the save makes progress, and fail the process if there is none."""
         with self._finishing:
             if not self._is_open:
                 return
@@ -56,8 +63,14 @@ class PendingSave:
                 while self._observer.is_alive() and (remaining := self._deadline - time.monotonic()) > 0:
                     self._observer.join(remaining)
             if self._problem:
-                logger.error("hpcdist: the checkpoint %s was not committed and is lost: %s", self._path, self._problem)
+                self._report(f"the checkpoint {self._path} was not committed and is lost: {self._problem}")
             self.dismiss()
+
+    def _report(self, loss: str) -> None:
+        if self._saving.rank == 0 or self._saving.error or self._observer.is_alive():
+            fail_at_exit(loss)
+        else:  # rank 0 decides, because the program may have moved the directory after the commit
+            logger.error("hpcdist: %s", loss)
 
     def dismiss(self) -> None:
         """Stop tracking the save, because its outcome has been reported."""
@@ -87,6 +100,8 @@ class PendingSave:
         if self._saving.is_writing:  # an exit would stop the thread inside HDF5, or before it reports its failure
             return False
         is_running = self._saving.is_running
+        if self._saving.has_committed:
+            return True
         draft = self._saving.spec.draft
         names = patiently(lambda: os.listdir(draft.parent))
         has_draft = draft.name in names

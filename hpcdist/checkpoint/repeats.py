@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -19,15 +18,20 @@ from hpcdist.checkpoint.restoring import restore_arrays
 from hpcdist.checkpoint.shards import Shard
 from hpcdist.checkpoint.state_dicts import OUTLINE, first_difference
 from hpcdist.errors import ArgumentError
-
-logger = logging.getLogger(__name__)
+from hpcdist.mpi.collective_errors import agree
 
 
 def holds(
     comm: MPI.Intracomm, checkpoint: Checkpoint, arrays: Mapping[str, NDArray], shards: Mapping[str, Shard]
 ) -> bool:
-    """Return whether `checkpoint` has the values of all ranks' arrays and shards. Collective; it reads them back."""
+    """Return whether `checkpoint` has the values of all ranks' arrays and shards. Collective; it reads them back.
+
+    Raises:
+        ArgumentError: On all ranks, if it has the values, but lacks their masks.
+    """
     own = {**arrays, **{name: shard.values for name, shard in shards.items()}}
+    unmasked = [name for name in arrays if name + MASK in checkpoint.manifest.arrays and name + MASK not in own]
+    own |= {name + MASK: np.zeros(arrays[name].shape, bool) for name in unmasked}
     unstored = [name for name in extras_in(own) if name not in checkpoint.manifest.arrays]
     masks = {name: own.pop(name) for name in unstored}
     stored = {name: np.empty(values.shape, values.dtype) for name, values in own.items()}
@@ -38,10 +42,13 @@ def holds(
         restore_arrays(comm, checkpoint, stored | stored_shards)
     except (ArgumentError, DamagedCheckpoint):
         return False
-    has_other_outline = OUTLINE in own and first_difference(own.pop(OUTLINE), stored[OUTLINE])
+    outlines = {name: own.pop(name) for name in [*own] if OUTLINE in name.split("/")}  # `PerRank` has its own
+    has_other_outline = any(first_difference(outline, stored[name]) for name, outline in outlines.items())
     compared = own.keys() - migrated_entries(stored)
     is_equal = all(np.array_equal(in_host(own[name]), stored[name], equal_nan=True) for name in compared)
-    is_held = all(comm.allgather(is_equal and not has_other_outline))
-    if is_held and (lost := [name for name, mask in masks.items() if name.endswith(MASK) and mask.any()]):
-        logger.warning("%s has these arrays already, but no masks; not saved: %s", checkpoint.path, ", ".join(lost))
-    return is_held
+    if not all(comm.allgather(is_equal and not has_other_outline)):
+        return False
+    lost = ", ".join(name.removesuffix(MASK) for name, mask in masks.items() if name.endswith(MASK) and mask.any())
+    problem = f"{checkpoint.path} has these arrays already, but not the mask of {lost}; save them under a later step"
+    agree(comm, not lost, problem, ArgumentError)
+    return True

@@ -218,6 +218,11 @@ class BackgroundSave:
         return self._thread.is_alive()
 
     @property
+    def has_committed(self) -> bool:
+        """Whether this rank's thread has committed the checkpoint, and removed the old ones. Only rank 0's does."""
+        return self._path is not None
+
+    @property
     def is_writing(self) -> bool:
         """Whether the thread is still writing this rank's files, or the marker of its failure."""
         return not self._written.is_set() or (self.error is not None and self.is_running)

@@ -23,6 +23,11 @@ from hpcdist.checkpoint.spreading import spread_bytes
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import on_all
 
+WRAP_OR_BROADCAST = (
+    "if each rank has its own, wrap it in hpcdist.checkpoint.PerRank or Sharded. If one rank's values will do, as for "
+    "BatchNorm's statistics, broadcast them first"
+)
+
 
 class _Segment(NamedTuple):
     """A range of elements that the same ranks hold, and the one among them that writes it."""
@@ -177,16 +182,14 @@ class _HostShard:
         return values[start - first : stop - first]
 
 
-def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any]) -> None:
+def refuse_differences(comm: MPI.Intracomm, arrays: Mapping[str, Any], advice: str = WRAP_OR_BROADCAST) -> None:
     """Raise ArgumentError on all ranks if two ranks have different values under one name. Collective."""
     if comm.size == 1:
         return
     reports = comm.gather(on_all(comm, lambda: {name: checksum_of(each) for name, each in arrays.items()})) or []
     first: dict[str, tuple[int, int]] = {}
     problems = (
-        f"{name} differs between rank {first[name][0]} and rank {rank}, but is saved as one array; if each rank has "
-        "its own, wrap it in hpcdist.checkpoint.PerRank or Sharded. If one rank's values will do, as for BatchNorm's "
-        "statistics, broadcast them first"
+        f"{name} differs between rank {first[name][0]} and rank {rank}, but is saved as one array; {advice}"
         for rank, checksums in enumerate(reports)
         for name, checksum in checksums.items()
         if first.setdefault(name, (rank, checksum))[1] != checksum

@@ -4,8 +4,8 @@ A node may have a directory of its own under that name, or its client may still 
 another directory's. Rank 0 creates a file with a new name, which no cache can hold, and one rank per node looks for it.
 
 Before the first save, each node looks for the checkpoint directory, for up to 65 s because network clients cache names.
-If a node does not see it, the run warns and saves from the other nodes; copy the directory to a shared file system
-before the job ends. The run is refused if that node must write, as with sharded state.
+If a node does not see it, the run is refused, unless the user has declared the directory local. It then saves from the
+other nodes, and is refused only if that node must write, as with sharded state.
 """
 
 from __future__ import annotations
@@ -32,30 +32,32 @@ PATIENCE = 65.0  # seconds; NFS caches names for up to 60
 LOCAL = frozenset(("tmpfs", "ramfs", "ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay"))
 MOST_NAMED = 4  # hosts in a message
 
-_UNSHARED: set[Path] = set()  # directories for which this process has waited in vain, and warned
+_UNSHARED: set[Path] = set()  # directories for which this process has waited in vain
 
 
 class Visibility:
-    """The nodes that see a checkpoint directory. The constructor is collective, and warns if some do not.
+    """The nodes that see a checkpoint directory. The constructor is collective.
+
+    Raises:
+        AgreedError: On all ranks, if some nodes do not see it, and it is not meant to be `local`.
 
     Attributes:
         topology: The node of each rank.
         outsiders: The host name of each rank that does not see the directory.
     """
 
-    def __init__(self, comm: MPI.Intracomm, directory: Path) -> None:
+    def __init__(self, comm: MPI.Intracomm, directory: Path, local: bool) -> None:
         self._directory = directory
         self.topology = topology_of(comm)
         self.outsiders = outsiders_of(comm, directory, self.topology)
-        if self.outsiders and directory not in _UNSHARED:
+        if self.outsiders and not local:
+            raise AgreedError(
+                f"{self._describe(self.outsiders)}, so the run could not resume from it, and it may be erased with the "
+                "job; choose a directory that all nodes share. If you copy it to one before the job ends, pass "
+                "local=True to Store or Run, or --local-checkpoints to hpcdist train"
+            )
+        if self.outsiders:
             _UNSHARED.add(directory)
-            if comm.rank == 0:
-                logger.warning(
-                    "hpcdist: warning: %s. Copy it from %s to a shared file system before the job ends: it may be "
-                    "erased then, and a run can only resume from a directory that all its nodes read",
-                    self._describe(self.outsiders),
-                    socket.gethostname(),
-                )
 
     def require(self, ranks: Iterable[int], why: str) -> None:
         """Raise `AgreedError` unless `ranks` see the directory. All ranks must pass the same arguments."""

@@ -11,13 +11,17 @@ import logging
 import os
 import shutil
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain, count
 from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
 
 from hpcdist.checkpoint.fence import OWNER, Fence
 from hpcdist.checkpoint.layout import MANIFEST, SUPERSEDED, Manifest, directory_name, draft_suffix, step_of
-from hpcdist.checkpoint.reader import committed
+from hpcdist.checkpoint.reader import DamagedCheckpoint, check_directory, committed, read_manifest
 from hpcdist.util.atomic_files import drafts_of, fsync, write_text
 from hpcdist.util.notes import log_once
 from hpcdist.util.storage import exists, is_dir, matching, may_write, patiently, resolved
@@ -30,6 +34,7 @@ def claim(directory: Path) -> Fence:
 
     Also remove their unfinished saves.
     """
+    check_directory(directory)
     fence = Fence(directory)
     remove_leftovers(fence)
     return fence
@@ -58,6 +63,8 @@ def check_step(step: int, existing: Collection[Path]) -> None:
     if step < 0:
         raise ValueError(f"step must be non-negative, got {step}")
     for path in existing:
+        if step_of(path.name) >= step:
+            refuse_renamed(path)
         if step_of(path.name) == step:
             _refuse_to_replace(path)
     # A checkpoint saved out of order would be pruned first, and a restart would never resume from it.
@@ -67,6 +74,19 @@ def check_step(step: int, existing: Collection[Path]) -> None:
             f"{newest.parent} holds a checkpoint of step {step_of(newest.name)}, which is later than {step}; "
             "resume from it, or save to another directory"
         )
+
+
+def refuse_renamed(path: Path) -> None:
+    """Raise FileExistsError if the name of the checkpoint `path` has a later step than its contents."""
+    with suppress(DamagedCheckpoint):
+        if (step := read_manifest(path).step) < step_of(path.name):
+            raise FileExistsError(f"{path} was renamed, and holds step {step}; rename it to {directory_name(step)}")
+
+
+def replace_metadata(fence: Fence, path: Path, manifest: Manifest, metadata: dict[str, Any]) -> None:
+    """Atomically give the committed checkpoint `path` other metadata. Raises `FencedOut` or `OSError`."""
+    text = replace(manifest, facts=metadata).to_json()
+    fence.run(lambda: write_text(path / MANIFEST, text, parents=False))
 
 
 def _unused(fence: Fence, name: str) -> Path:

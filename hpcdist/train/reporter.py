@@ -87,7 +87,8 @@ class Reporter:
         has_shadow = config.shadow and comm.size > 1
         self._store = open_store(MPI.COMM_SELF if has_shadow else comm, config, fence)
         if has_shadow and not self.is_finished:
-            Visibility(comm, fence.directory).require([comm.size - 1], "with --shadow the last rank writes checkpoints")
+            visibility = Visibility(comm, fence.directory, config.local_checkpoints)
+            visibility.require([comm.size - 1], "with --shadow the last rank writes checkpoints")
         elif not self.is_finished:
             self._store.check_writers(lambda: state.per_rank_state() | state.shards())
         self._best = BestCheckpoint(state, fence, only_reports=start.finished is not None)

@@ -44,9 +44,13 @@ def fail_at_exit(message: str) -> None:
     Python ignores the exceptions of exit handlers, so the C library changes the code, after all of those handlers and
     MPI_Finalize. It also replaces the code of `sys.exit`: `STOPPED` would tell a job script that the work is saved.
     """
-    libc = ctypes.CDLL(None)
-    libc["__cxa_atexit"](libc.exit, ctypes.c_void_p(1), None)  # the nested `exit` runs the remaining C handlers
+    _replace_exit_code(1)
     logger.error("hpcdist: %s", message)
+
+
+def _replace_exit_code(code: int) -> None:
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc.exit, ctypes.c_void_p(code), None)  # the nested `exit` runs the remaining C handlers
 
 
 @atexit.register

@@ -186,9 +186,48 @@ if comm.rank == 1:
     saving.BackgroundSave._write = lambda self: {write}
 Store(comm, "saved").save(1, {{"x": PerRank(x)}}, {{}})
 """
-    _, output = run_program(tmp_path, 2, program)
+    code, output = run_program(tmp_path, 2, program)
+    assert code == 1, output
     assert output.count(LOST) == 2
     assert reason in output
+
+
+FAILING_WRITE = "saving.BackgroundSave._write = lambda self: open('absent')\n"
+SAVE = "Store(comm, 'saved').save(1, {'x': x})"
+
+
+@pytest.mark.parametrize(
+    ("ending", "before"),
+    [
+        (SAVE, ["-m", "mpi4py"]),
+        (f"def last(): {SAVE}", []),
+        soak(f"{SAVE}; MPI.Finalize(); sys.exit(0)", []),
+        soak(f"{SAVE}; sys.exit(hpcdist.STOPPED)", []),
+    ],
+)
+def test_lost_save_fails_a_single_process_after_its_exit_handlers(tmp_path, ending, before):
+    handlers = "import atexit\natexit.register(print, 'handled')\natexit.register(lambda: last())\nlast = tuple"
+    (tmp_path / "program.py").write_text(handlers + PRELUDE + FAILING_WRITE + ending)
+    code, output = run_in(tmp_path, sys.executable, *before, "program.py")
+    assert code == 1, output
+    assert LOST in output
+    assert "handled" in output
+
+
+@pytest.mark.sampled
+def test_directory_that_is_moved_after_the_commit_is_no_loss(tmp_path):
+    program = """
+store = Store(comm, "saved")
+store.save(1, {"x": x})
+while store._saving.is_running:
+    time.sleep(0.01)
+if comm.rank == 0:
+    Path("saved").rename("final")
+comm.Barrier()
+"""
+    code, output = run_program(tmp_path, 2, program)
+    assert code == 0, output
+    assert committed(tmp_path / "final")
 
 
 @pytest.mark.long

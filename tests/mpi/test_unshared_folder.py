@@ -29,20 +29,30 @@ def root(comm, tmp_path, monkeypatch):
     comm.Barrier()
 
 
-def test_replicated_state_is_saved_with_a_warning_and_per_rank_state_is_refused(comm, root, caplog):
-    with Store(comm, Path("saved"), writers=comm.size) as store:
+def test_folder_that_is_not_declared_local_is_refused_before_the_first_step(comm, root):
+    with pytest.raises(AgreedError, match=f"{UNSEEN}.* local=True"):
+        Store(comm, Path("saved"))
+    with pytest.raises(AgreedError, match=f"{UNSEEN}.* --local-checkpoints"):
+        train(comm, {"data": "digits", "epochs": 1, "out": "run"})
+    assert not (root / "run/log.csv").exists()
+    assert train(comm, {"data": "digits", "steps": 2, "out": "run", "local_checkpoints": True}).completed
+    assert newest(root / "run/checkpoints")[0].step == 2
+
+
+def test_local_folder_takes_replicated_state_and_refuses_per_rank_state(comm, root, caplog):
+    with Store(comm, Path("saved"), writers=comm.size, local=True) as store:
         store.check_writers(lambda: {"w": np.arange(100)})
         store.save(1, {"w": np.arange(100)}, {})
         with pytest.raises(AgreedError, match=f"{UNSEEN}, but sharded and per-rank state"):
             store.save(2, {"w": PerRank(np.zeros(3))}, {})
     assert read(newest(root / "saved")[0])["w"].tolist() == [*range(100)]
-    assert caplog.text.count(UNSEEN) == (comm.rank == 0)
+    assert UNSEEN not in caplog.text
 
 
 @pytest.mark.parametrize("setting", ["split", "shadow"])
 def test_a_run_that_could_not_save_takes_no_step(comm, root, setting):
-    with pytest.raises(AgreedError, match=UNSEEN):
-        train(comm, {"data": "digits", "epochs": 1, "out": "run", setting: True})
+    with pytest.raises(AgreedError, match=f"{UNSEEN}, but"):
+        train(comm, {"data": "digits", "epochs": 1, "out": "run", "local_checkpoints": True, setting: True})
     assert not (root / "run/log.csv").exists()
 
 

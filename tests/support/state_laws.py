@@ -344,7 +344,7 @@ def store_law(case, folder):
                 store.save(0, {**state.build(INITIAL), "constant": constant})
             store.save(1, saved)
         except AgreedError as error:
-            assert_names_one(error, refusable(state, False) + ([*saved, "order of the keys"] if is_reversed else []))
+            assert_names_one(error, refusable(state, False))
             return
         store.wait()
         restored = reversed_on_last_rank(state.build(INITIAL), True)

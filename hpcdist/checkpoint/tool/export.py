@@ -25,7 +25,6 @@ from hpcdist.checkpoint.tool import companion
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
 from hpcdist.util.display import Advance
-from hpcdist.util.sizes import abridged
 
 SAFETENSORS = ".safetensors"
 PROGRAMS_OWN = "/"  # a pattern for all arrays but those that hpcdist adds
@@ -38,6 +37,7 @@ class Arrays(Mapping[str, NDArray]):
 
     Attributes:
         extra_state: Encoded values that an export writes together with the arrays, by their keys in the state dict.
+        own: The arrays of another rank than 0, which replace the stored ones of the same names.
         viewed_dtypes: The true dtypes of arrays that a training checkpoint stores as unsigned integers.
     """
 
@@ -47,14 +47,17 @@ class Arrays(Mapping[str, NDArray]):
         self._contents, self._advance = contents, advance
         self._names = keys or {name: name for name in names}
         self.extra_state: dict[str, Any] = {}
+        self.own: Mapping[str, NDArray] = {}
         self.viewed_dtypes: dict[str, str] = {}
 
     def __getitem__(self, key: str) -> NDArray:
-        name = self._names[key]
-        entry = self._contents.entries[name]
-        values = read_rows(self._contents, name, 0, rows(entry))
+        values = self._read(self._names[key])
         self._advance(values.nbytes)
         return values
+
+    def _read(self, name: str) -> NDArray:
+        entry = self._contents.entries[name]
+        return self.own[name] if name in self.own else read_rows(self._contents, name, 0, rows(entry))
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._names)
@@ -68,8 +71,7 @@ class Arrays(Mapping[str, NDArray]):
 
     def torch_dtypes(self) -> dict[str, str]:
         """Return the dtype of each array that was a PyTorch tensor. HDF5 holds bfloat16 as uint16, for example."""
-        entry = self._contents.entries.get(OUTLINE)
-        stored = torch_dtypes(read_rows(self._contents, OUTLINE, 0, rows(entry))) if entry else {}
+        stored = torch_dtypes(self._read(OUTLINE)) if OUTLINE in self._contents.entries else {}
         stored |= self.viewed_dtypes
         return {key: stored[name] for key, name in self._names.items() if name in stored}
 
@@ -129,12 +131,17 @@ def state_dict_keys(checkpoint: Checkpoint, pattern: str | None, suffix: str) ->
 
 
 def export(
-    checkpoint: Checkpoint, names: list[str], file: Path, advance: Advance, keys: Mapping[str, str] | None = None
+    checkpoint: Checkpoint,
+    names: list[str],
+    file: Path,
+    advance: Advance,
+    keys: Mapping[str, str] | None = None,
+    own: Mapping[str, NDArray] | None = None,
 ) -> list[str]:
     """Write the named arrays to `file` atomically and durably, in the format that its extension selects.
 
     `keys`, if given, maps the names in the file to the names in the checkpoint. What a trained model needs besides
-    its arrays is written next to `file`; see `companion`.
+    its arrays is written next to `file`; see `companion`. `own` comes from `as_on_rank`.
 
     Returns:
         Lines that tell the user what else the model's predictions need.
@@ -149,7 +156,7 @@ def export(
     is_module = bool(keys) and keys == checkpoint.metadata.get(STATE_DICT)
     extra = checkpoint.metadata.get(EXTRA_STATE, {}) if is_module else {}
     if keys and not is_module:
-        extra = _extra_state_of_group(checkpoint, keys)
+        extra = _extra_state_of_group(checkpoint, keys, own or {})
         keys = {key: name for key, name in keys.items() if key.partition("/")[0] not in extra}
         names = [*keys.values()]
     included = {key: each for key, each in extra.items() if file.suffix != SAFETENSORS or tensor_in(each)}
@@ -158,6 +165,7 @@ def export(
         needed[EXTRA_STATE] = excluded
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
         arrays = Arrays(contents, names, advance, keys)
+        arrays.own = own or {}
         arrays.extra_state = included
         arrays.viewed_dtypes = checkpoint.metadata.get(TORCH_DTYPES, {})
         try:
@@ -171,13 +179,12 @@ def export(
         listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
         other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""
         notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
-    differing = {*checkpoint.metadata.get(LOOP, {}).get("differing", ())}
-    if own := [name for name in names if name in differing and not INTERNAL.search(name)]:
-        notes.append(f"{file} has the values of rank 0; the ranks differ in {abridged(own)}")
     return notes
 
 
-def _extra_state_of_group(checkpoint: Checkpoint, keys: Mapping[str, str]) -> dict[str, Any]:
+def _extra_state_of_group(
+    checkpoint: Checkpoint, keys: Mapping[str, str], own: Mapping[str, NDArray]
+) -> dict[str, Any]:
     """Return the encoded extra state of the module in a nested state, unless it is an array itself.
 
     `keys` comes from `state_dict_keys`.
@@ -186,6 +193,7 @@ def _extra_state_of_group(checkpoint: Checkpoint, keys: Mapping[str, str]) -> di
     group = first_name.removesuffix(f"/{first_key}")
     with PieceReader(checkpoint) as contents:
         arrays = Arrays(contents, [*contents.entries], advance=lambda nbytes: None)
+        arrays.own = own
         nodes = top_nodes(arrays[OUTLINE])
         for level in group.split("/"):
             nodes = children_of({str(key): node for key, node in nodes.items()}.get(level)) or {}

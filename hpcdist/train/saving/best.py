@@ -138,7 +138,14 @@ class BestCheckpoint:
         compression = self._config.checkpoint_compression
         fence = on_root(self._comm, lambda: self._fence.run(lambda: claim(self._directory), writes=False))
         store = Store(
-            self._comm, self._directory, 1, background=False, compression=compression, compare=False, fence=fence
+            self._comm,
+            self._directory,
+            1,
+            background=False,
+            compression=compression,
+            compare=False,
+            fence=fence,
+            local=self._config.local_checkpoints,
         )
         try:
             yield store

@@ -8,7 +8,7 @@ import numpy as np
 from mpi4py import MPI
 from xxhash import xxh3_64_intdigest
 
-from hpcdist.checkpoint.extra_state import decode, encode_supported
+from hpcdist.checkpoint.extra_state import decode, encode_all, encode_supported
 from hpcdist.checkpoint.host import in_host
 from hpcdist.checkpoint.spreading import allgather_objects
 from hpcdist.device.transfers import like, on_host
@@ -81,7 +81,7 @@ class Replicas:
         """
         if not self._has_backup:
             self._buffer_broadcast().back_up()
-            self._extra_before = self._encoded_extra_state()
+            self._extra_before = encode_supported(self._model.extra_state())
             self._has_backup = True
         if self._model.rewritten and self._strategy.replicas.size == 1:  # only for `roll_back`
             for name, values in self._model.views_of(self._parameters).items():
@@ -174,7 +174,7 @@ class Replicas:
         own = {}
         problem = None
         try:
-            own = self._encoded_extra_state()
+            own = encode_all(self._model.extra_state())
         except Exception as error:
             where = describe_failure(error, strategy.config.model)
             problem = Failure.of(error, f"the extra state cannot be read: {where}")
@@ -191,13 +191,6 @@ class Replicas:
             where = describe_failure(error, strategy.config.model)
             text = f"the extra state cannot be set: {where}; nothing was saved, because the replicas differ"
             self.error = Failure.of(error, text)
-
-    def _encoded_extra_state(self) -> dict[str, Any]:
-        """Return the extra state that can be saved, and warn once about each value that cannot."""
-        encoded, warnings = encode_supported(self._model.extra_state())
-        for warning in warnings:
-            note(warning)
-        return encoded
 
     def _take_changes(self, parameters: Arrays) -> dict[str, tuple[np.ndarray, np.ndarray]]:
         """Return the flat indices and the values that the passes have written, by parameter. Drop the copies."""

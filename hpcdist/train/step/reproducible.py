@@ -133,7 +133,7 @@ class ReproducibleDataParallel(DataParallel):
         initial_extra_state: dict[str, Any] = {}
         if last:
             initial_buffers = {name: values.copy() for name, values in model.buffers.items()}
-            initial_extra_state, _ = encode_supported(model.extra_state())
+            initial_extra_state = encode_supported(model.extra_state())
         gradient_views = views(gradient, model.shapes)
         earlier_sums = [views(flat, model.shapes) for flat in sums[: last.bit_count()]]  # as the last pass finds them
 

@@ -145,10 +145,13 @@ def test_a_run_over_its_quota_continues_with_fewer_checkpoints(expected, prunes_
 
 
 @pytest.mark.soak
-def test_a_node_local_folder_gets_a_warning_and_a_whole_checkpoint():
+def test_a_folder_that_is_declared_local_gets_a_whole_checkpoint():
     with MooseFS() as storage:
         write_data(storage)
-        assert "not visible on n2" in Training(storage, "/dev/shm/run").job.finish()
+        refused = Training(storage, "/dev/shm/run").job
+        assert refused.exit_code() != 0
+        assert "not visible on n2" in refused.output()
+        Training(storage, "/dev/shm/run", "--local-checkpoints").job.finish()
         storage.shell("n1", "hpcdist checkpoint verify /dev/shm/run/checkpoints/step-00000016")
 
 
@@ -156,7 +159,7 @@ def test_a_node_local_folder_gets_a_warning_and_a_whole_checkpoint():
 def test_a_node_local_folder_for_sharded_state_is_refused_before_the_first_step():
     with MooseFS() as storage:
         write_data(storage)
-        job = Training(storage, "/dev/shm/run", "--shard-optimizer").job
+        job = Training(storage, "/dev/shm/run", "--shard-optimizer", "--local-checkpoints").job
         assert job.exit_code() != 0
         assert "choose a directory that all nodes share" in job.output()
         assert not storage.shell("n1", "find /dev/shm -name log.csv -exec tail -n +2 {} +")

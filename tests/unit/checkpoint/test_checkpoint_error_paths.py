@@ -111,11 +111,12 @@ def test_require_finite_refuses_a_strided_view():
         require_finite(WEIGHTS[::2])
 
 
-def test_repeated_step_with_other_metadata_warns_and_keeps_the_first(store, caplog):
-    store.save(1, {"x": WEIGHTS}, {"loss": 1})
-    store.save(1, {"x": WEIGHTS}, {"loss": 2})
-    assert "has these arrays already and keeps its metadata; not saved: {'loss': 2}" in caplog.text
-    assert store.newest()[0].metadata == {"loss": 1}
+def test_repeated_step_updates_the_metadata(store):
+    store.save(1, {"x": WEIGHTS}, {"loss": 1, "rate": 3})
+    store.save(1, {"x": WEIGHTS}, {"loss": 2, "score": 4})
+    checkpoint = store.newest()[0]
+    assert checkpoint.metadata == {"loss": 2, "rate": 3, "score": 4}
+    assert np.array_equal(read(checkpoint)["x"], WEIGHTS)
 
 
 def test_repeated_step_with_another_shape_is_refused(store):
