@@ -385,7 +385,10 @@ class Originals:
 
 
 def _differs(original: Array, view: Array) -> bool:
-    return original is not None and not np.array_equal(original, view.astype(original.dtype), equal_nan=True)
+    if original is None:
+        return False
+    values = view.astype(original.dtype, copy=False)
+    return not ((original == values) | (np.isnan(original) & np.isnan(values))).all()
 
 
 def _constant(array: Array) -> Reference:

@@ -28,6 +28,6 @@ class Model(nn.Module):
 
 
 def test_an_unused_parameter_misses_every_step(shared):
-    train(shared, **own_code(shared, CODE)(model="Model", data="data", codec="topk", warmup=0, epochs=1))
+    train(shared, codec="topk", warmup=0, epochs=1, **own_code(shared, CODE)(model="Model"))
     saved = checkpoint.newest(shared / "checkpoints")[0]
     assert saved.metadata["missed_steps"] == {"unused.weight": saved.step}
