@@ -136,7 +136,7 @@ def _warning(codec: str, reducer: Reducer, output_axis: int | None) -> str:
     if family == methods.DEEP:
         change = "dgc now has a stronger weight decay, and shorter steps with LARS"
     elif family == methods.ONE_BIT:
-        change = "onebit now sends one bit per value instead of two, and needs a momentum of at most 0.7, its default"
+        change = "onebit now sends one bit per value instead of two, and needs a momentum of at most 0.7"
     elif family == methods.LOW_RANK:
         if _directions(codec, reducer, output_axis) == _directions(codec, reducer, LAST_AXIS):
             return ""

@@ -193,7 +193,7 @@ class BoundParameters:
     def checksum(self, is_complete: bool) -> int:
         """Return a checksum of all weights, or of a few elements of each layer."""
         master = self._weights.master
-        return zlib.crc32(on_host(master if is_complete else master.take(self._sampled)))
+        return zlib.crc32(on_host(master if is_complete else master.take(self._sampled)).data)
 
     @cached_property
     def _sampled(self) -> Array:

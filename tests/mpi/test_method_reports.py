@@ -13,6 +13,7 @@ from support.training import losses, rows, summary, train
 from hpcdist import AgreedError, DistributedOptimizer, DistributedSampler
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
+from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.util import notes
 
 __all__ = ["cache"]  # fixtures
@@ -73,6 +74,23 @@ def test_a_preset_sends_one_bit_and_learns(shared):
 )
 def test_a_setting_that_does_not_do_what_it_says_draws_a_warning(shared, settings, warning):
     assert warning in printed(shared / "run", **settings)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"codec": name} for name in METHODS),
+        {"codec": "onebit", "policy": "one-cycle"},
+        *({"codec": "onebit", "preset": name} for name in ("local-sgd", "diloco", "fedavg")),
+        {"codec": "topk", "preset": "synchronous"},
+        {"codec": "topk", "preset": "diloco", "epochs": 30},  # it sends 1 % of the values once in 12 steps
+    ],
+    ids=str,
+)
+def test_the_default_momentum_and_rate_converge_with_each_codec(shared, settings):
+    printed(shared / "run", **{"epochs": 8} | settings)
+    assert summary(shared / "run")["test_accuracy"] > 0.75
 
 
 def test_sgd_applies_a_given_momentum(shared):
