@@ -75,7 +75,7 @@ def test_loops_continue_on_two_ranks_and_a_delayed_update_is_verified():
 
 @soak
 def test_the_stored_digests_reveal_a_changed_update_and_a_changed_array():
-    output = on_ranks(2, "python numpy_loops.py own-loops accumulating 2>&1", DRIFT="1", SPLIT="1")
+    output = on_ranks(2, "python numpy_loops.py own-loops accumulating 2>&1; test $? != 0", DRIFT="1", SPLIT="1")
     assert re.search(r"\boptimizer\b", output)
     assert re.search(r"\bsplit\b.*\bseed", output)
     assert "verified the resume" not in output

@@ -75,7 +75,7 @@ def test_loops_continue_on_two_ranks_and_the_stored_digests_verify_the_resume():
 
 @soak
 def test_the_stored_digests_reveal_a_changed_result():
-    output = on_ranks(2, "python numpy_loops.py own-loops verified 2>&1", DRIFT="1")
+    output = on_ranks(2, "python numpy_loops.py own-loops verified 2>&1; test $? != 0", DRIFT="1")
     assert re.search(r"not exact.*\btotal, w\b", output)
     assert "verified the resume" not in output
 

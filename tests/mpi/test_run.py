@@ -15,6 +15,7 @@ from support.train_folders import shared
 import hpcdist
 from hpcdist import ArgumentError, Run
 from hpcdist.checkpoint import Store, committed, inspect, read, saving
+from hpcdist.sgd.loop import driver
 
 __all__ = ["shared"]
 
@@ -46,7 +47,14 @@ def test_a_functional_loop_whose_entries_start_as_one_array_resumes_exactly(shar
         weights = {"w": zeros}
         state = {"weights": weights, "average": weights, "moments": Moments(zeros, zeros), "grown": np.zeros(0)}
         columns = np.zeros((3, 2)).T
-        run = Run(folder, state=state, columns=columns, save_every=2, values={"recent": deque(maxlen=2)})
+        run = Run(
+            folder,
+            state=state,
+            columns=columns,
+            save_every=2,
+            values={"recent": deque(maxlen=2)},
+            may_differ=["state", "columns"],
+        )
         recent = run.values.recent
         for _ in run.epochs(3):
             run.values.before = state["weights"]["w"]
@@ -87,7 +95,7 @@ def test_a_jax_loop_gets_its_arrays_and_keys_back(shared):
 
     def train(folder, tick):
         state = {"w": jax.numpy.ones(3, "bfloat16"), "key": jax.random.key(COMM.rank)}
-        run = Run(folder, state=state)
+        run = Run(folder, state=state, may_differ=["state"])
         for _, indices in run.enumerate(hpcdist.DistributedSampler(COMM, 24, 6, epochs=2)):
             state["key"], key = jax.random.split(state["key"])
             state["w"] = state["w"].at[indices[0] % 3].add(jax.random.normal(key, (), "bfloat16"))
@@ -164,15 +172,93 @@ def test_another_loader_repeats_the_epoch_on_another_number_of_ranks(shared, cap
         assert "repeating epoch 1 from its start" in caplog.text
 
 
-def test_other_data_after_a_resume_is_reported(shared, caplog):
+def test_other_data_after_a_resume_is_refused(shared):
     stopped(counting, shared, 5, COMM)
-    finished(counting, shared, loader=range(1, 6) if COMM.rank == COMM.size - 1 else range(5))
-    assert warned(caplog, "the first batch differs")
+    loader = range(1, 6) if COMM.rank == COMM.size - 1 else range(5)
+    with pytest.raises(ArgumentError, match="the first batch differs"):
+        finished(counting, shared, loader=loader)
+    assert steps_in(shared) == [5]
+    finished(counting, shared, loader=loader, harmless=["data"])
+    assert steps_in(shared) == [5, 10]
 
 
-def test_arrays_that_the_loop_no_longer_updates_are_reported(shared, caplog):
-    finished(counting, shared, weights={"w": np.zeros(3)})
-    assert warned(caplog, "the part weights still has its initial values")
+@pytest.mark.parametrize("is_entry", [False, True])
+def test_a_part_whose_variable_gets_new_arrays_is_refused_but_a_constant_one_is_not(shared, caplog, is_entry):
+    finished(counting, shared / "constant", weights={"w": np.zeros(3)})
+    assert not warned(caplog, "warning")
+
+    def train():
+        w = np.zeros(3)
+        for _ in Run(shared / "assigned", weights={"w": w} if is_entry else w).enumerate(range(3)):
+            w = w + 1
+
+    with pytest.raises(ArgumentError, match="the loop assigns new objects to w"):
+        train()
+
+
+def test_an_entry_that_cannot_be_filled_is_refused_if_the_loop_holds_it(shared):
+    def train(folder, tick, dtype):
+        w = np.zeros(3, dtype)
+        run = Run(folder, state={"w": w})
+        for _ in run.enumerate(range(4)):
+            w += 1
+            tick(run)
+
+    stopped(train, shared, 2, COMM, dtype="f4")
+    with pytest.raises(ArgumentError, match="w cannot hold the stored state/w"):
+        finished(train, shared, dtype="f8")
+
+
+def test_a_part_that_a_launch_leaves_out_is_carried_along(shared):
+    finished(counting, shared, extra={"w": np.arange(3.0), "count": 7, "activation": np.tanh})
+    finished(counting, shared, epochs=3)
+    extra = {"w": np.zeros(3), "count": 0, "activation": np.tanh}
+    assert len(finished(counting, shared, epochs=4, extra=extra)) == 20 * COMM.size
+    assert (extra["w"].tolist(), extra["count"]) == ([0, 1, 2], 7)
+
+
+def test_another_function_in_a_part_is_refused(shared):
+    stopped(counting, shared, 2, COMM, settings={"activation": np.tanh})
+    with pytest.raises(ArgumentError, match="settings/activation was the function tanh"):
+        finished(counting, shared, settings={"activation": np.sin})
+
+
+@pytest.mark.mpi(min_size=2)
+def test_fewer_ranks_do_not_continue_with_the_part_of_rank_0(shared):
+    stopped(counting, shared, 2, COMM, own=np.full(2, COMM.rank))
+    if COMM.rank == 0:
+        with pytest.raises(ArgumentError, match="the part own differed between the ranks"):
+            finished(counting, shared, comm=MPI.COMM_SELF, own=np.full(2, 0))
+
+
+def test_a_base_rate_that_is_read_below_the_constructor_is_the_scripts(shared):
+    def train(folder, tick):
+        weights = [np.zeros(2)]
+        with hpcdist.DistributedOptimizer(COMM, weights, "sgd", 0.1) as optimizer:
+            run = Run(folder, optimizer=optimizer)
+            base = optimizer.learning_rate
+            for _ in run.enumerate(range(9)):
+                optimizer.step([np.ones(2)])
+                optimizer.learning_rate = base * 0.9**run.step
+                tick(run)
+        return weights[0].tolist()
+
+    assert_exact(train, shared, COMM)
+
+
+@pytest.mark.parametrize("step", [0, 3])
+def test_an_exit_with_unsaved_steps_fails(shared, monkeypatch, step):
+    handlers, messages = [], []
+    monkeypatch.setattr(driver.atexit, "register", handlers.append)
+    monkeypatch.setattr(driver, "fail_at_exit", messages.append)
+    run = Run(shared)
+    for _ in run.epochs(9):
+        if run.step == step:
+            break
+        list(run.enumerate(range(3)))
+    handlers[-1]()
+    run.finish()
+    assert ["add the line `run.finish()`" in text for text in messages] == [True] * bool(step)
 
 
 def test_a_diverged_part_keeps_the_finite_checkpoints(shared):

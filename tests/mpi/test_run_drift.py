@@ -1,25 +1,20 @@
 """What a loop is told when its ranks train different weights, or leave out a rank's samples."""
 
 import gc
-import logging
 
 import ml_dtypes
 import numpy as np
 import pytest
-from click.testing import CliRunner
 from mpi4py import MPI
 from support.train_folders import shared
 
-from hpcdist import DistributedOptimizer, Run
-from hpcdist.checkpoint import PerRank
-from hpcdist.checkpoint.tool.command import checkpoint
+from hpcdist import ArgumentError, DistributedOptimizer, Run
+from hpcdist.checkpoint import PerRank, committed
 from hpcdist.models.layers import Linear
 from hpcdist.models.model import Model
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import make
 from hpcdist.parallel.pipeline.stage import stages_of
-from hpcdist.train.settings.config import Config
-from hpcdist.train.settings.config_warnings import setting_warnings
 
 __all__ = ["shared"]
 
@@ -38,35 +33,50 @@ def own(dtype=np.float32, size=3):
     return np.full(size, IS_LAST, dtype)
 
 
-def warnings_of(folder, caplog, step=lambda run: None, **parts):
-    """Return the step and the text of each drift warning of any rank."""
-    run, found = Run(folder, save_every=1, **parts), []
+def warnings_of(folder, caplog, step=lambda run: None, save_every=1, **parts):
+    """Return the drift warnings of all ranks."""
+    run = Run(folder, save_every=save_every, **parts)
     for _ in run.enumerate(range(4)):
-        new = [record.getMessage() for record in caplog.records if record.name == "hpcdist.drift"][len(found) :]
-        found += [(run.step, text) for text in new]
         step(run)
-    return COMM.allreduce(found)
+    return COMM.allreduce([text for text in caplog.messages if "drifted apart" in text])
+
+
+def saved(folder):
+    return COMM.bcast([path.name for path in committed(folder)])
 
 
 @pytest.mark.parametrize("dtype", ["f2", ">f8", "c8", ml_dtypes.bfloat16])
-def test_the_first_save_that_finds_a_difference_names_it_once(shared, caplog, dtype):
-    state = {"equal": np.zeros(3), "ragged": own(size=1 + COMM.rank), "w": np.zeros(3, dtype)}
+def test_the_first_save_that_finds_a_difference_is_the_last(shared, caplog, dtype):
+    state = {"ragged": own(size=1 + COMM.rank), "w": np.zeros(3, dtype)}
 
     def step(run):
-        state["w"][0] = IS_LAST * (run.step - 1)
+        state["w"][:2] = 1, IS_LAST * (run.step - 1)
 
-    ((at, text),) = warnings_of(shared, caplog, step, state=state)
-    assert at == 3
-    assert "in state (such as state/w). Usually the initial weights were not broadcast" in text
-    assert "getLogger('hpcdist.drift')" in text
+    with pytest.raises(ArgumentError, match=r'(?s)in state \(such as state/w\). Usually.*may_differ=\["state"\]'):
+        warnings_of(shared, caplog, step, state=state)
+    assert saved(shared)[-1] == "step-00000002"
+
+
+def test_other_initial_weights_are_refused_after_one_step_unless_they_are_broadcast(shared, caplog):
+    state = {"w": own(), "b": np.zeros(2)}
+    with pytest.raises(ArgumentError, match="such as state/w"):
+        warnings_of(shared, caplog, lambda run: np.add(state["w"], 1, out=state["w"]), 99, state=state)
+    assert not saved(shared)
+    assert not warnings_of(shared / "broadcast", caplog, lambda run: COMM.Bcast(state["w"]), 99, state=state)
+
+
+def test_a_sum_of_each_rank_beside_equal_weights_draws_only_a_warning(shared, caplog):
+    total = np.zeros(3)
+    (text,) = warnings_of(shared, caplog, lambda run: np.add(total, own() + 1, out=total), w=np.zeros(3), total=total)
+    assert "drifted apart in total" in text
 
 
 def test_a_write_to_the_optimizers_weights_on_one_rank_is_found(shared, caplog):
     weights = {"w": np.zeros(3)}
     with DistributedOptimizer(COMM, weights, "sgd", 0.1) as optimizer:
         weights["w"] += IS_LAST
-        ((_, text),) = warnings_of(shared, caplog, lambda run: optimizer.step({"w": own()}), optimizer=optimizer)
-    assert "optimizer/parameters/w" in text
+        with pytest.raises(ArgumentError, match="optimizer/parameters/w"):
+            warnings_of(shared, caplog, lambda run: optimizer.step({"w": own()}), optimizer=optimizer)
 
 
 def test_known_differences_draw_no_warning(shared, caplog):
@@ -81,7 +91,12 @@ def test_known_differences_draw_no_warning(shared, caplog):
         "net": {"bn1.running_mean": own(), "batch_stats": {"bn": {"var": own()}}},
         "residuals": [own()],
     }
-    assert not warnings_of(shared, caplog, **parts)
+
+    def step(run):
+        for array in (run.values.total, parts["order"], parts["net"]["bn1.running_mean"], *parts["residuals"]):
+            array += 1
+
+    assert not warnings_of(shared, caplog, step, data=own(), **parts)
 
 
 @pytest.mark.parametrize("settings", [{"shard": True}, {"codec": "topk:0.1"}, {"codec": "powersgd:1"}], ids=str)
@@ -96,29 +111,11 @@ def test_pipeline_stages_of_one_shape_draw_no_warning(shared, caplog):
     order = make("1f1b", COMM.size, COMM.size)
     stages = stages_of(model, model.initialize(seed=0), order, COMM.rank)
     pipeline = Pipeline(COMM, order, stages)
-    assert not warnings_of(shared, caplog, weights=[*stages[COMM.rank].weights.values()])
+    weights = [*stages[COMM.rank].weights.values()]
+    assert not warnings_of(shared, caplog, lambda run: weights[0].fill(COMM.rank + 1), weights=weights)
     pipeline.close()
 
 
-def test_the_logger_silences_it(shared, caplog):
-    logging.getLogger("hpcdist.drift").setLevel("ERROR")
-    try:
-        assert not warnings_of(shared, caplog, weights=own())
-    finally:
-        logging.getLogger("hpcdist.drift").setLevel("NOTSET")
-
-
-@pytest.mark.parametrize("only", ["weights", "equal"])
-def test_an_export_says_whose_weights_it_wrote(shared, caplog, tmp_path, only):
-    warnings_of(shared, caplog, weights=own(), equal=np.ones(2))
-    result = CliRunner().invoke(checkpoint, ["export", str(shared), str(tmp_path / "w.npz"), "--only", only])
-    assert result.exit_code == 0, result.output
-    assert ("has the values of rank 0; the ranks differ in weights" in result.output) == (only == "weights")
-
-
-@pytest.mark.parametrize("algorithm", ["ring", "shadowed", "shadowed:tree"])
-def test_training_with_shadowed_warns(caplog, algorithm):
-    is_shadowed = algorithm != "ring"
-    assert ("samples are dropped" in str([*setting_warnings(Config(algorithm=algorithm), 99, 999)])) == is_shadowed
-    DistributedOptimizer(COMM, [np.zeros(9)], "sgd", 0.1, algorithm=algorithm).close()
-    assert caplog.text.count("samples are dropped") == (is_shadowed and COMM.rank == 0)
+def test_parts_may_differ_on_purpose(shared, caplog):
+    weights = own()
+    assert not warnings_of(shared, caplog, lambda run: weights.fill(COMM.rank + 1), w=weights, may_differ=["w"])

@@ -1,6 +1,5 @@
 """Which variables `hpcdist.Run` names as unsaved, and how it numbers epochs."""
 
-import logging
 import re
 import time
 import weakref
@@ -15,7 +14,6 @@ from support.train_folders import shared
 
 import hpcdist
 from hpcdist import Run
-from hpcdist.sgd.loop import variables
 
 __all__ = ["shared"]
 
@@ -25,7 +23,7 @@ COMM = MPI.COMM_WORLD
 
 
 def named(caplog, problem):
-    lines = re.findall(rf"{problem}: (.*?)\. If", COMM.bcast(caplog.text))
+    lines = re.findall(rf"{problem}: (.*?)\. [A-Z]", COMM.bcast(caplog.text))
     return sorted(name for line in lines for name in line.split(", "))
 
 
@@ -35,13 +33,13 @@ class Meter:
         self.title = "loss"
 
 
-def careless(folder, tick):
+def careless(folder, tick, harmless=()):
     rate, best, constant = 1.0, None, 7
     hidden, order, recent, meter = np.zeros(3), np.arange(9), deque(maxlen=2), Meter()
     options = SimpleNamespace(warm=True)
     rng = np.random.default_rng(0)
     on_last_rank = 0
-    run = Run(folder, save_every=1)
+    run = Run(folder, save_every=1, harmless=harmless)
     for _ in run.epochs(2):
         of_epoch = 0
         for i, _ in run.enumerate(range(3)):
@@ -98,10 +96,9 @@ def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
     assert "warning" not in COMM.bcast(caplog.text)
 
 
-def test_the_logger_turns_the_check_off(shared, caplog, monkeypatch):
-    monkeypatch.setattr(logging.getLogger("hpcdist.variables"), "disabled", True)
-    monkeypatch.setattr(variables, "_callers", None)
-    finished(careless, shared)
+def test_variables_that_are_listed_as_harmless_are_not_named(shared, caplog):
+    names = "best hidden meter of_epoch on_last_rank options.warm order rate recent rng"
+    finished(careless, shared, harmless=names.split())
     assert not COMM.bcast(caplog.text)
 
 
@@ -187,21 +184,25 @@ def test_a_second_stage_trains_the_epochs_that_it_asks_for(shared, stops_early):
 
 @pytest.mark.parametrize("has_epochs", [False, True])
 @pytest.mark.parametrize("seed", [0, None])
-def test_a_resume_names_the_arrays_of_an_unseeded_split(shared, caplog, seed, has_epochs):
-    def train(folder, tick):
+def test_a_resume_refuses_the_arrays_of_an_unseeded_split(shared, caplog, seed, has_epochs):
+    def train(folder, tick, **options):
         rng = np.random.default_rng(seed if COMM.rank == COMM.size - 1 else 0)
-        order, held_out = rng.permutation(200), rng.normal(size=(40, 3))
-        weights, scratch = np.random.default_rng().random(3), np.random.default_rng().random(3)
-        run = Run(folder, weights=weights)
+        order, listed, shown = rng.permutation(200), rng.permutation(200).tolist(), rng.normal(size=(40, 3))
+        weights, scratch = np.zeros(3), np.random.default_rng().random(3)
+        run = Run(folder, weights=weights, may_differ=["weights"], **options)
         for _ in run.epochs(1) if has_epochs else [0]:
             for i, _ in run.enumerate(range(4)):
-                scratch[:] = order[i] * held_out[i]
+                scratch[:] = order[i] * listed[i]
                 weights += scratch
+                print(shown[i])
                 tick(run)
 
     stopped(train, shared, 2, COMM)
-    finished(train, shared)
-    assert named(caplog, "without a seed") == (["held_out", "order"] if seed is None else [])
+    if seed is None:
+        with pytest.raises(hpcdist.ArgumentError, match=r'(?s)without a seed.*harmless=\["listed", "order"\]'):
+            finished(train, shared)
+    finished(train, shared, harmless=["listed", "order"])
+    assert named(caplog, "without a seed") == (["shown"] if seed is None else [])
 
 
 def test_a_signal_in_the_last_step_of_a_stage_stops_the_next(shared):

@@ -2,6 +2,7 @@
 
 import json
 import signal
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -19,11 +20,12 @@ __all__ = ["shared"]
 pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
+ACCEPTED = {"harmless": ["counter", "counted"], "may_differ": ["weights", "average"]}  # only `verify` is to object
 
 
 def loop(folder, tick, forgets=False, comm=COMM, taken=None, **options):
     weights, average, counter = np.zeros(2), np.zeros(2), 0
-    run = Run(folder, weights=weights, average=average, comm=comm, **{"verify": True, **options})
+    run = Run(folder, weights=weights, average=average, comm=comm, **{"verify": True, **ACCEPTED, **options})
     for _ in run.epochs(2):
         for i, _ in run.enumerate(range(9)):
             counter += 1
@@ -43,9 +45,10 @@ def loop(folder, tick, forgets=False, comm=COMM, taken=None, **options):
 def test_the_step_after_a_stop_is_repeated_and_compared(shared, caplog, step, forgets, verdict):
     taken = []
     stopped(loop, shared, step, COMM, forgets=forgets, taken=taken)
-    finished(loop, shared, forgets=forgets, taken=taken)
-    assert taken == sorted([*range(1, 9), step + 1])
-    assert verdict in COMM.bcast(caplog.text)
+    with pytest.raises(hpcdist.ArgumentError, match=verdict) if forgets else nullcontext():
+        finished(loop, shared, forgets=forgets, taken=taken)
+    assert taken == sorted([*range(1, step + 2 if forgets else 9), step + 1])
+    assert ("verified the resume" in COMM.bcast(caplog.text)) != forgets
 
 
 def test_sigterm_takes_no_further_step(shared, caplog):
@@ -70,7 +73,7 @@ def test_damaged_digests_end_nothing(shared, caplog, content):
 def test_other_ranks_cannot_verify(shared, caplog):
     stopped(loop, shared, 2, COMM)
     if COMM.rank == 0:
-        finished(loop, shared, comm=MPI.COMM_SELF)
+        finished(loop, shared, comm=MPI.COMM_SELF, harmless=["counter", "weights", "average"])
     assert "could not verify the resume, because another number" in COMM.bcast(caplog.text)
 
 
@@ -122,7 +125,7 @@ def accumulating(folder, tick, forgets=False, taken=None):
     """Update after every third batch, and below the inner loop."""
     weights = [np.zeros(2, "f")]
     with hpcdist.DistributedOptimizer(COMM, weights, "sgd", 0.1) as optimizer:
-        run = Run(folder, optimizer=optimizer, verify=True)
+        run = Run(folder, optimizer=optimizer, verify=True, **ACCEPTED)
         counted = []
 
         def update():
@@ -145,8 +148,9 @@ def test_under_accumulation_the_next_update_is_compared(shared, caplog, step, co
     taken = []
     stopped(accumulating, shared, step, COMM, forgets=forgets, taken=taken)
     assert taken[-1] == compared
-    finished(accumulating, shared, forgets=forgets)
-    assert f"{verdict} step {compared}," in COMM.bcast(caplog.text)
+    with pytest.raises(hpcdist.ArgumentError) if forgets else nullcontext() as refusal:
+        finished(accumulating, shared, forgets=forgets)
+    assert f"{verdict} step {compared}," in (str(refusal.value) if forgets else COMM.bcast(caplog.text))
 
 
 def test_a_stop_without_patience_for_the_update_verifies_nothing(shared, caplog, monkeypatch):

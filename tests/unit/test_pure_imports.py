@@ -91,6 +91,7 @@ NEED_MPI = (
     "sgd.reduction.trial",
     *("sgd.loop.batches", "sgd.loop.driver", "sgd.loop.saver", "sgd.loop.storage"),
     *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables", "sgd.loop.verification"),
+    *("sgd.loop.kept", "sgd.loop.losses"),
     *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
     *("functions.call_sites", "functions.failures", "functions.known_sums"),
     *(f"functions.simulated.{name}" for name in ("__main__", "buffers", "collectives", "job", "messages", "modules")),

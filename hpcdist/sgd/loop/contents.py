@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -36,7 +37,6 @@ class Contents:
         generators: What is seeded, by name.
         torch: The part for the state of PyTorch's step.
         loader_problems: Returns the warnings about the loaders that the loop draws from itself.
-        earlier_problems: Those of earlier launches. This one may end before it reaches a rare draw.
     """
 
     def __init__(self, given: Mapping[str, Any], values: dict[str, Any], warn: Callable[[str], None]) -> None:
@@ -45,7 +45,6 @@ class Contents:
         self.generators: dict[str, Any] = {}
         self.torch: StepState | None = None
         self.loader_problems: Callable[[], list[str]] = list
-        self.earlier_problems: list[str] = []
         self._loaders: Loaders | None = None
         has_torch = "torch" in sys.modules
         if has_torch:
@@ -76,6 +75,22 @@ class Contents:
         """Return the program's objects that are saved."""
         return [part.given for part in self.parts.values()]
 
+    def remember_rates(self) -> Callable[[], None]:
+        """Return a function that gives the optimizers their present rates and other settings back."""
+        optimizers = self.torch.optimizers.values() if self.torch else ()
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        settings = [(group, key, value) for group in groups for key, value in group.items() if isinstance(value, Real)]
+        rates = [(optimizer, optimizer.learning_rate) for optimizer in self._optimizers]
+
+        def put_back() -> None:
+            for group, key, value in settings:
+                group[key] = value
+            for optimizer, rate in rates:
+                if optimizer.learning_rate != rate:
+                    optimizer.learning_rate = rate
+
+        return put_back
+
     def updates(self) -> int:
         """Return the number of steps that the optimizers have taken."""
         count = self.torch.updates if self.torch and self.torch.optimizers else 0
@@ -93,7 +108,7 @@ class Contents:
             from hpcdist.sgd.loop.torch_loader import watching_other_loaders
 
             hooks.enter_context(self.torch.watching())
-            self.loader_problems = hooks.enter_context(watching_other_loaders(open_step, self.objects(), self._warn))
+            self.loader_problems = hooks.enter_context(watching_other_loaders(open_step, self.objects()))
 
     def source_of(self, loader: Any, epoch: Epoch) -> Source:
         """Return the source of an epoch's batches. Raise ValueError or TypeError if `loader` cannot be one."""

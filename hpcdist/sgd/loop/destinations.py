@@ -46,6 +46,7 @@ class ExactDestinations(Destinations):
 
     Attributes:
         other_functions: The stored name of each function that the script does not have in its place, by path.
+        replaced: The program's own arrays that cannot hold the stored ones, by path.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class ExactDestinations(Destinations):
         self._in_place = {id(value) for name in into if name in plain for value in _members(into[name])}
         self._in_place -= {id(value) for value in _members(kept)}
         self.other_functions: dict[str, str] = {}
+        self.replaced: dict[str, Any] = {}
         super().__init__(into, outlines, entries, rank)
 
     def _merged(self, path: str, value: Any, node: Node) -> Pending:
@@ -98,6 +100,8 @@ class ExactDestinations(Destinations):
         if "type" in node:
             return self._viewed(path, value, node)
         fits = _fits(value, node, self._entries[node["array"]])
+        if not fits and memory_of(value) and id(value) in self._in_place and value is not self._into.get(path):
+            self.replaced[path] = value
         earlier: Any = self._addresses.get(memory_of(value))  # the longest array so far that begins there
         is_first = fits and earlier is None
         is_longer = fits and not is_first and not is_tensor(value) and value.nbytes > earlier.nbytes

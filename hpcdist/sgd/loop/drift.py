@@ -1,26 +1,24 @@
-"""Warn when ranks that should train one model have different weights."""
+"""Find out whether ranks that should train one model have different weights."""
 
 from __future__ import annotations
 
 import gc
-import logging
+import json
 import re
 import sys
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcdist.checkpoint.shards import PIPELINES
+from hpcdist.checkpoint.state_dicts import OUTLINE
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Part
-
-logger = logging.getLogger("hpcdist.drift")  # the manual names it
+from hpcdist.sgd.optimizer import DistributedOptimizer
 
 # Outside a module, only its name shows that an array holds BatchNorm's statistics or a codec's residual.
 PER_RANK = re.compile(r"(^|[/._])((running|moving)_(mean|var)|batch_stats/|residuals?($|/))")
 USUAL_CAUSE = (
-    "Usually the initial weights were not broadcast, a gradient is not all-reduced, or the ranks' learning rates "
-    "differ. If the difference is intended, as in local SGD, logging.getLogger('hpcdist.drift').setLevel('ERROR') "
-    "ends this check"
+    "Usually the initial weights were not broadcast, a gradient is not all-reduced, or the ranks' learning rates differ"
 )
 WITH_EXPERTS = (
     "With sharded experts, wrap the model in DDP, clip with hpcdist.adapters.torch_experts.clip_grad_norm_, and use "
@@ -28,29 +26,66 @@ WITH_EXPERTS = (
 )
 
 
-@diagnostic("whether the ranks have drifted apart", lambda: True)
-def warn_of_drift(parts: Mapping[str, Part], differing: Mapping[str, Any], unlike: Collection[str]) -> bool:
-    """Name the parts whose weights differ, unless they are a pipeline's stages. Return whether there are any.
+class Drift(NamedTuple):
+    """A message about parts that differ between the ranks, and whether these are certainly the model."""
 
-    Args:
-        parts: The parts by name.
-        differing: Rank 0's version of each array that differs between the ranks, by its name in the checkpoint.
-        unlike: The names of those that have another shape on any rank, or that it lacks.
+    text: str = ""
+    is_certain: bool = False
+
+
+class Comparison(NamedTuple):
+    """The ranks' arrays, by their names in the checkpoint.
+
+    Attributes:
+        arrays: Those of rank 0.
+        differing: The names of those that differ between the ranks.
+        at_start: Of those that did before the first step.
+        constant: Of the differing ones that rank 0 has not changed, such as its share of the data.
+        unlike: Of those that have another shape on any rank, or that it lacks.
     """
-    drifted: dict[str, str] = {}  # the first such array of each part
+
+    arrays: Mapping[str, Any]
+    differing: set[str]
+    at_start: set[str]
+    constant: set[str]
+    unlike: set[str]
+
+
+@diagnostic("whether the ranks have drifted apart", Drift)
+def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison: Comparison) -> Drift:
+    """Name the parts whose weights differ, unless they are a pipeline's stages.
+
+    A plain array could also be a rank's own sum or hidden state. It counts as the model if no module or optimizer has
+    that, and if it has differed from the start, or all other arrays differ too.
+    """
+    arrays, differing, at_start, constant, unlike = comparison
+    if not differing - {OUTLINE}:
+        return Drift()
+    owners: dict[str, str] = {}  # the part of each array that should be equal
     for name, part in parts.items():
-        paths = [path for path in differing if f"{path}/".startswith(f"{name}/")]
+        paths = [path for path in arrays if f"{path}/".startswith(f"{name}/")]
+        paths = [path for path in paths if part.is_module or path not in constant]
         paths = [path for path in paths if part.is_replicated(path[len(name) + 1 :])]
-        if part.is_module and any(path in unlike for path in paths):  # the ranks have different stages of a model
-            continue
-        for path in paths:
-            if path not in unlike and _is_floating(differing[path]) and not PER_RANK.search(path):
-                drifted.setdefault(name, path)
-    if drifted and not _has_pipeline():
-        listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in drifted.items())
-        cause = WITH_EXPERTS if any(parts[name].has_experts for name in drifted) else USUAL_CAUSE
-        logger.warning("hpcdist: warning: the ranks have drifted apart in %s. %s", listed, cause)
-    return bool(drifted)
+        is_stage = part.is_module and any(path in unlike for path in paths)
+        for path in () if is_stage or {name, name.partition("/")[0]} & {*may_differ} else paths:
+            if path not in unlike and _is_floating(arrays[path]) and not PER_RANK.search(path):
+                owners[path] = name
+    drifted = [path for path in owners if path in differing]
+    if not drifted or _has_pipeline():
+        return Drift()
+    models = {name for name, part in parts.items() if part.is_module or isinstance(part.given, DistributedOptimizer)}
+    if models:
+        is_certain = any(owners[path] in models for path in drifted)
+    else:
+        is_certain = len(drifted) == len(owners) or any(path in at_start for path in drifted)
+    examples = {owners[path]: path for path in reversed(drifted)}
+    listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
+    cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE
+    return Drift(
+        f"the ranks have drifted apart in {listed}. {cause}. If they differ on purpose, as in local SGD or an "
+        f"ensemble, add this to the arguments of Run:\n    may_differ={json.dumps(sorted({*may_differ, *examples}))}",
+        is_certain,
+    )
 
 
 def _has_pipeline() -> bool:

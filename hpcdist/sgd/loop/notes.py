@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import logging
-import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 
@@ -14,6 +14,8 @@ logger = logging.getLogger("hpcdist.sgd.loop.driver")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+Problems = dict[str, str]  # reasons to refuse, each with the name that accepts it in `Run(harmless=...)`
 
 
 def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -54,8 +56,9 @@ class Notes:
         for text in texts:
             self.say(f"warning: {text}")
 
-    def remind(self) -> None:
-        """Warn at exit of a loop that was left early. It cannot be saved, because only this rank may have left it."""
-        if not hasattr(sys, "last_value"):  # an uncaught exception speaks for itself
-            remedy = "after a break, call run.finish() on all ranks"
-            self.warn(f"the loop was left early, so its last steps are not saved; {remedy}")
+
+def or_harmless(names: Iterable[str], given: Iterable[str]) -> str:
+    """Return the end of a refusal: the argument that accepts `names`, in addition to those that were `given`."""
+    return (
+        f"If that does no harm, add this to the arguments of Run:\n    harmless={json.dumps(sorted({*names, *given}))}"
+    )

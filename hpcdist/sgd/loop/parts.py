@@ -66,6 +66,24 @@ class Absent(Part):
         """See `Part`."""
 
 
+class Carried(Part):
+    """Stored state that none of the program's objects holds."""
+
+    must_be_finite = False
+
+    def state(self) -> Any:
+        """See `Part`."""
+        return self.given
+
+    def load(self, state: Any) -> None:
+        """See `Part`."""
+        self.given = state
+
+    def can_copy(self, path: str) -> bool:
+        """See `Part`."""
+        return True
+
+
 class Arrays(Part):
     """An array, or a dict, list or tuple of arrays and plain values."""
 
@@ -132,7 +150,7 @@ def part_of(name: str, value: Any) -> Part:
         raise TypeError(
             f"the part {name} is a {type(value).__name__}, which has no state_dict() and cannot be restored in place; "
             "keep numbers in run.values, pass an object's attributes as vars(x), and keep JAX arrays in a dict that "
-            "the loop updates. Run's settings are save_every, keep, values, comm and verify"
+            "the loop updates. Run's settings are save_every, keep, values, comm, harmless, may_differ and verify"
         )
     return Arrays(value)
 

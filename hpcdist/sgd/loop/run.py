@@ -51,10 +51,14 @@ class Run:
         keep: The number of checkpoints to keep.
         values: The initial entries of `values`.
         comm: The ranks of the run. Default: MPI.COMM_WORLD.
+        harmless: Names of variables that a resume may reset, and of other findings that are to be accepted. Each
+            refusal gives the name for its case.
+        may_differ: Names of the parts whose weights differ between the ranks on purpose, as in local SGD.
         **parts: What the loop changes: objects with `state_dict` and `load_state_dict`, nested arrays, and the
             program's own random number generators. None is ignored, so a part may exist on only some ranks.
             `verify=True` is no part, but makes the run record digests of the parts at the update after each save. A
-            resume then reports whether it reproduces them. After SIGUSR1, the run goes that far before it exits.
+            resume then fails unless it reproduces them. After SIGUSR1, the run goes that far before it exits.
+            `local=True` is no part either, but accepts a directory that only some nodes see; see `Store`.
 
     Raises:
         ArgumentError: On all ranks, if an argument is invalid, or a part cannot be saved or restored.
@@ -69,6 +73,8 @@ class Run:
         keep: int = 3,
         values: Mapping[str, Any] | None = None,
         comm: MPI.Comm | None = None,
+        harmless: Iterable[str] = (),
+        may_differ: Iterable[str] = (),
         **parts: Any,
     ) -> None:
         comm = _world() if comm is None else cast("MPI.Intracomm", comm)
@@ -77,7 +83,10 @@ class Run:
         self._values = Values(values or {})
         # It is no named parameter, so that a part of this name keeps its place among the others.
         verify = isinstance(parts.get("verify"), bool) and parts.pop("verify")
-        self._driver = Driver(comm, directory, save_every, keep, self._values, parts, verify)
+        local = isinstance(parts.get("local"), bool) and parts.pop("local")
+        self._driver = Driver(
+            comm, directory, save_every, keep, self._values, parts, verify, local, _names(harmless), _names(may_differ)
+        )
 
     @property
     def values(self) -> Values:
@@ -109,18 +118,37 @@ class Run:
             start: The number of an epoch's first batch.
 
         Raises:
+            ArgumentError: On all ranks, if a part is missing, the weights differ, or a resume would not be exact.
             DivergedError: On all ranks, if a part is no longer finite when a checkpoint is due.
             StorageError: On all ranks, if a checkpoint cannot be written.
             SystemExit: With code 85, after a signal and a checkpoint.
         """
         return self._driver.enumerate(loader, start)
 
+    def restored(self, name: str, initial: T) -> T:
+        """Return the value that the variable `name` had in the stopped run, or else `initial`. This is not collective.
+
+        Later checkpoints keep the variable too. The warning of unsaved variables gives this line and its place.
+
+        Example:
+            best = run.restored("best", best)
+            for epoch in run.epochs(90):
+                ...
+        """
+        return cast("T", self._driver.restored(name, initial))
+
     def finish(self) -> None:
         """End the run with a last checkpoint after a `break`. A loop that reaches its end has done this already.
+
+        A process that exits with unsaved steps and without this call fails.
 
         If no loop has begun, as in a script that only evaluates, this saves nothing and restores the signal handlers.
         """
         self._driver.finish()
+
+
+def _names(given: Iterable[str]) -> list[str]:
+    return sorted([given] if isinstance(given, str) else map(str, given))
 
 
 def _world() -> MPI.Intracomm:

@@ -25,6 +25,15 @@ def sample_of(array: Any) -> bytes | None:
     return bytes(dense.reshape(-1)[:: _stride(array)].get().tobytes())
 
 
+def sample_of_tensor(tensor: Any) -> bytes | None:
+    """Return some elements of a constant tensor in host memory that PyTorch owns, or None for any other."""
+    torch = sys.modules["torch"]
+    is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout is torch.strided
+    if not is_plain or tensor.requires_grad or tensor.is_inference() or not tensor.is_contiguous():
+        return None
+    return repr(tensor.view(-1)[:: _stride(tensor)].tolist()).encode() if tensor.untyped_storage().resizable() else None
+
+
 def sample_of_text(text: str | bytes) -> str:
     """Return the length and some characters of a string."""
     return f"{len(text)} {text[:: len(text) // 256 + 1]!a}"

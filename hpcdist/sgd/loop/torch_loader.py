@@ -20,7 +20,7 @@ import numpy as np
 from torch.utils import data
 
 from hpcdist.errors import ArgumentError
-from hpcdist.sgd.loop.batches import Drawn, Epoch, Sampled, Source, fingerprint
+from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, Drawn, Epoch, Sampled, Source, fingerprint
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.seeds import is_generator, seeded
 from hpcdist.sgd.sampler import DistributedSampler
@@ -37,7 +37,6 @@ class Loaders:
         self._original: Any = None
         self._copy: Any = None
         self._requests = _Requests()
-        self._shuffle: tuple[int, int] | None = None  # the seed and the epoch of the latest DistributedSampler
 
     def source_of(self, loader: data.DataLoader, epoch: Epoch) -> Source:
         """Return the source of an epoch's batches."""
@@ -72,10 +71,6 @@ class Loaders:
         is_plain = type(batcher) is data.BatchSampler
         if not is_plain or getattr(type(batcher.sampler), "__iter__", None) is not data.DistributedSampler.__iter__:
             return _AnyOrder(batcher, epoch)
-        shuffle = batcher.sampler.seed, batcher.sampler.epoch
-        if batcher.sampler.shuffle and shuffle == self._shuffle:
-            epoch.warn("the sampler repeats the order of the last epoch; call sampler.set_epoch(epoch) in each epoch")
-        self._shuffle = shuffle
         return _DistributedOrder(batcher, epoch)
 
     def _copied(self, loader: data.DataLoader, epoch: Epoch) -> data.DataLoader:
@@ -89,12 +84,10 @@ class Loaders:
 
 
 @contextmanager
-def watching_other_loaders(
-    open_step: Callable[[], int], parts: Collection[Any], warn: Callable[[str], None]
-) -> Iterator[Callable[[], list[str]]]:
-    """Warn if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore.
+def watching_other_loaders(open_step: Callable[[], int], parts: Collection[Any]) -> Iterator[Callable[[], list[str]]]:
+    """Note if the steps of a loop take turns at a DataLoader's iterator, whose position a run cannot restore.
 
-    Yields a function for a save: it returns those warnings, and any for an iterator that a step has left open.
+    Yields a function for a save: it returns those problems, and any for an iterator that a step has left open.
     """
     kind = getattr(data.dataloader, "_BaseDataLoaderIter", None)
     if kind is None:  # `check_private_names` has reported that
@@ -111,7 +104,6 @@ def watching_other_loaders(
             continues = getattr(iterator, "_num_yielded", 0) > 1
             if continues and earlier != step and (problem := _problem_of_drawing(iterator, parts)):
                 found.add(problem)
-                warn(problem)
             latest[iterator] = step
 
     def draw(iterator: Any) -> Any:
@@ -138,8 +130,7 @@ def watching_other_loaders(
 def _problem_of_drawing(iterator: Any, parts: Collection[Any]) -> str | None:
     has_workers = getattr(iterator, "_num_workers", 0)
     if hasattr(iterator, "state_dict"):
-        problem = "random numbers in the workers of a loader outside run.enumerate() differ after a resume"
-        return problem if has_workers else None
+        return UNSEEDED_WORKERS if has_workers else None
     if any(getattr(iterator, "_dataset", ()) is part for part in parts):
         problem = "a DataLoader's workers read copies of a part, which are not saved; give it num_workers=0"
         return problem if has_workers else None
@@ -281,12 +272,15 @@ class _DistributedOrder(Source):
         self._global_batch = batcher.batch_size * self._sampler.num_replicas
         self._shuffle()
 
-    def _shuffle(self) -> None:
+    def _shuffle(self, follows_run: bool = True) -> None:
+        """Draw the order. A sampler that is still at its epoch 0 follows the run, as if the loop had set that."""
         whole = copy.copy(self._sampler)
+        if follows_run and not whole.epoch and self._epoch.epochs and self._epoch.number:
+            whole.epoch = self._epoch.number - self._epoch.epochs.start
         size = len(whole.dataset)
         vars(whole).update(rank=0, num_replicas=1, num_samples=size, total_size=size)
         self._order = np.fromiter(whole, np.int64, size)
-        self._mark = {"order": fingerprint(self._order), "epoch": int(whole.epoch), "batch": self._global_batch}
+        self._mark = {"order": fingerprint(self._order), "epoch": int(self._sampler.epoch), "batch": self._global_batch}
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         return self._mark
@@ -296,6 +290,8 @@ class _DistributedOrder(Source):
         if mark.get("epoch", self._sampler.epoch) != self._sampler.epoch:  # the loop sets it at the end of an epoch
             self._sampler.set_epoch(mark["epoch"])
             self._shuffle()
+        if mark.get("order") != self._mark["order"] and mark.get("epoch") == 0:  # as stored up to 0.11.0
+            self._shuffle(follows_run=False)
         if mark.get("batch", self._global_batch) != self._global_batch:
             self.index = len(self._loader) - self.remaining()
             self._epoch.warn(
@@ -303,6 +299,10 @@ class _DistributedOrder(Source):
                 "steps per epoch, which a schedule such as OneCycleLR may count; to avoid that, scale the batch size"
             )
         return mark.get("order") == self._mark["order"]
+
+    def rewind(self) -> None:
+        super().rewind()
+        self._shuffle()
 
     def _own(self) -> np.ndarray:
         """Return this rank's remaining indices, cut or padded as the sampler does it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from typing import Any
 
 import torch
@@ -18,13 +19,14 @@ from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.layout import ArrayEntry
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.checkpoint.state_dicts import inner
-from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.private_names import has_private_names
-from hpcdist.sgd.loop.torch_parts import Module, filled, is_sharded, parameters_of, stored_like
+from hpcdist.sgd.loop.torch_parts import Module, Scheduler, filled, is_sharded, parameters_of, stored_like
 
 APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
 BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
+RATES_OF_SCHEDULERS = ("base_lrs", "max_lrs", "_last_lr")
 ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike None, it lets the parameter decay
 
 
@@ -39,6 +41,7 @@ class StepState(Part):
         updates: The number of steps that the optimizers have taken in this process.
         optimizers: The parts that have parameter groups.
         model: The name of the part that an export writes by default.
+        reads_ahead: Whether the loop has asked for its second batch before it had trained on the first.
     """
 
     must_be_finite = False  # a loss scaler recovers from an overflow
@@ -63,6 +66,8 @@ class StepState(Part):
             for key in ("lr", "weight_decay")
             if all(isinstance(group.get(key), int | float) for group in optimizer.param_groups)
         }
+        self._stored_settings: dict[str, list[float]] = {}
+        self.reads_ahead = False
         self.updates = 0
         self.model = "model" if "model" in self._modules else next(iter(self._modules), None)
         self._check_experts()
@@ -160,7 +165,7 @@ class StepState(Part):
                 is_pending = not is_applied and (is_partial or gradient.any())
                 gradients[name] = stored_like(parameter, gradient) if is_pending else ZEROS
             elif not is_applied and gradient._nnz():
-                self._warn(f"the sparse gradient of {name} has not been applied yet, and a resume loses it")
+                gradients[name] = {"indices": gradient._indices(), "values": gradient._values()}
         return {
             "gradients": gradients,
             "views": views,
@@ -201,20 +206,44 @@ class StepState(Part):
             gradient = inner(state["gradients"].get(name))
             if isinstance(gradient, str):
                 gradient = torch.zeros_like(parameter)
+            elif isinstance(gradient, dict):
+                gradient = torch.sparse_coo_tensor(
+                    **gradient, size=parameter.shape, device=parameter.device, check_invariants=True
+                )
             target = (
                 self._bucket_views.get(parameter, existing[parameter]) if parameter in views else existing[parameter]
             )
             is_alike = target is not None and (target._base is not None) == (parameter in views)
             parameter.grad = filled(target, gradient) if is_alike else gradient
-        for key, first in state["settings"].items():
-            if (now := self._settings.get(key, first)) != first:
-                self._warn(
-                    f"the script sets {key} to {now}, but the run began with {first}, and keeps its stored state"
-                )
-        self._settings = state["settings"]
+        self._stored_settings = state["settings"]
         evaluating = set(state["evaluating"])
         for name, layer in self._layers().items():
             layer.training = name not in evaluating
+
+    def apply_edits(self) -> Problems:
+        """Scale the restored rates and decays as the script's have changed, and return those that cannot be."""
+        problems = {}
+        for setting, first in self._stored_settings.items():
+            if (now := self._settings.get(setting, first)) == first:
+                continue
+            key, _, name = setting.partition(" of ")
+            optimizer = self.optimizers[name]
+            parts = (part.given for part in self._parts.values() if isinstance(part, Scheduler))
+            schedulers = [each for each in parts if each.optimizer is optimizer and key == "lr"]
+            is_scheduled = f"initial_{key}" in optimizer.param_groups[0]
+            if is_scheduled and not (schedulers and all(first)):
+                problems[f"the script sets {setting} to {now}, but its schedule began with {first}"] = "schedule"
+                continue
+            for scheduler in schedulers:
+                schedulers += getattr(scheduler, "_schedulers", ())
+            for index, (group, old, new) in enumerate(zip(optimizer.param_groups, first, now, strict=True)):
+                for each in group.keys() & {key, f"initial_{key}", f"max_{key}", f"min_{key}"}:
+                    group[each] = new * (group[each] / old) if old else new
+                for rates in (vars(each).get(kind) for each in schedulers for kind in RATES_OF_SCHEDULERS):
+                    if rates and old:
+                        rates[index] = new * (rates[index] / old)
+        self._stored_settings = {}
+        return problems
 
     def _restore_buckets(self, ddp: DistributedDataParallel, buckets: list[list[int]] | None, views: set[Any]) -> None:
         """Lay out a wrapper's buckets. DDP rounds the mean differently for a gradient that is one of their `views`."""
@@ -243,7 +272,6 @@ class StepState(Part):
             self._probes = [parameter.register_hook(self._note_backward) for parameter in trained]
         elif number == 1:
             self._check_first_batch()
-            self.check_parts()
 
     @unserializable_hook
     def _note_backward(self, gradient: torch.Tensor) -> None:
@@ -256,44 +284,48 @@ class StepState(Part):
     def _check_first_batch(self) -> None:
         is_visible = self._probes and self.optimizers and not any(map(is_sharded, self._parameters().values()))
         self._remove_probes()
-        if is_visible and not (self._has_run_backward or self.updates):
-            self._warn(
-                "the loop asked for a second batch before any backward pass. If a prefetcher reads ahead in "
-                "run.enumerate(), each resume loses its batches; leave the prefetching to the loader"
-            )
+        self.reads_ahead = bool(is_visible and not (self._has_run_backward or self.updates))
 
-    @diagnostic("that no part is missing", lambda: None)
-    def check_parts(self) -> None:
-        """Warn of the optimizers, schedulers, parameters and DDP wrappers that the run was not given."""
+    @diagnostic("that no part is missing", dict)
+    def missing_parts(self, state: Mapping[str, Any]) -> Problems:
+        """Return the optimizers, schedulers and parameters that are neither parts nor within their `state`."""
         given = [part.given for part in self._parts.values()]
         has_opaque_part = any(type(part) is Part and _may_hold_others(part.given) for part in self._parts.values())
         if has_opaque_part:
-            return
-        optimized = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
+            return {}
+        leaves: dict[str, Any] = {}
+        nested.walk(dict(state), leaves.__setitem__)
+        members = [member for each in given for member in (each, *getattr(each, "__dict__", {}).values())]
+        modules = (each for each in members if isinstance(each, torch.nn.Module))
+        saved = {memory_of(each) for each in chain(leaves.values(), *(module.parameters() for module in modules))}
         wrappers = (each for each in given if not isinstance(each, torch.optim.lr_scheduler.LRScheduler))
         known = {id(member) for each in wrappers for member in (each, *getattr(each, "__dict__", {}).values())}
-        for optimizer in self._stepped:
-            has_state = any(optimizer.state.values()) or "initial_lr" in optimizer.param_groups[0]
-            if has_state and id(optimizer) not in known:
-                self._warn(
-                    f"the loop steps an optimizer ({type(optimizer).__name__}) that is not saved; pass it to Run"
-                )
-        saved = {memory_of(parameter) for part in self._modules.values() for parameter in part.given.parameters()}
-        plain = [part.given for part in self._parts.values() if part.is_plain]
-        nested.walk(plain, lambda path, leaf: saved.add(memory_of(leaf)))
-        scheduled = [each.optimizer for each in given if hasattr(getattr(each, "optimizer", None), "param_groups")]
+        scheduled = [each.optimizer for each in members if hasattr(getattr(each, "optimizer", None), "param_groups")]
         rated = {parameter for optimizer in scheduled for parameter in parameters_of(optimizer)}
-        for name, optimizer in self.optimizers.items():
+        has_other_schedule = any(path.endswith("/last_epoch") for path in leaves) and not scheduled
+        problems = {}
+        for optimizer in [*self.optimizers.values(), *self._stepped]:
+            name = f"the optimizer {type(optimizer).__name__}"
             parameters = parameters_of(optimizer)
-            if "initial_lr" in optimizer.param_groups[0] and not rated.issuperset(parameters):
-                self._warn(f"{name} has a learning-rate scheduler that is not saved; pass it to Run")
-            if any(memory_of(each) not in saved for each in parameters if each.requires_grad and not is_sharded(each)):
-                self._warn(f"{name} updates parameters that are not saved; pass their module to Run")
+            moments = [each for own in getattr(optimizer, "state", {}).values() for each in dict(own).values()]
+            is_within = any(memory_of(each) in saved for each in moments if torch.is_tensor(each) and each.ndim)
+            has_scheduler = any(hasattr(optimizer.step, mark) for mark in ("_wrapped_by_lr_sched", "_with_counter"))
+            has_rate = any(path.endswith("param_groups/0/lr") for path in leaves) and not self.optimizers
+            if (moments or has_scheduler) and id(optimizer) not in known and not (is_within or has_rate):
+                problems[f"the loop steps {name}, which is not saved; add `optimizer=optimizer` to Run"] = "optimizer"
+            if has_scheduler and not rated.issuperset(parameters) and not has_other_schedule:
+                problems[f"{name} has a scheduler that is not saved; add `scheduler=scheduler` to Run"] = "scheduler"
+            is_part = optimizer in self.optimizers.values()
+            trained = (each for each in parameters if is_part or isinstance(each, torch.nn.Parameter))
+            if any(memory_of(each) not in saved for each in trained if each.requires_grad and not is_sharded(each)):
+                problems[f"{name} updates parameters that are not saved; add `model=model` to Run"] = "model"
+        optimized = {parameter for optimizer in self.optimizers.values() for parameter in parameters_of(optimizer)}
         is_parallel = self._wrappers or any(map(is_sharded, optimized))
         if self._modules and not is_parallel and dist.is_initialized() and dist.get_world_size() > 2:
             self._warn(
                 "if the model is wrapped in DDP, pass the wrapper to Run, or a resume may round sums differently"
             )
+        return problems
 
 
 def _may_hold_others(given: Any) -> bool:

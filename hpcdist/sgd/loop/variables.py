@@ -7,36 +7,36 @@ from __future__ import annotations
 
 import dis
 import inspect
-import logging
 import math
 import random
 import sys
-import sysconfig
 import time
 import weakref
 from argparse import Namespace
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from itertools import chain, islice
+from numbers import Number
+from operator import attrgetter
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
 import xxhash
-from mpi4py import MPI
 
-from hpcdist.checkpoint.nested import is_tensor
+from hpcdist.checkpoint.nested import is_tensor, walk
+from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place
+from hpcdist.sgd.loop.kept import Key, state_of
 from hpcdist.sgd.loop.notes import diagnostic
-from hpcdist.sgd.loop.samples import sample_of, sample_of_text
+from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
 from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler
-
-logger = logging.getLogger("hpcdist.variables")  # the manual names it
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic, datetime)
 CLOCKS = (time.time, time.perf_counter, time.monotonic, time.process_time)
@@ -45,9 +45,8 @@ ITEMS = 64  # of a container within a variable
 SAVED_ITEMS = 10_000  # of one within a part
 VALUES = 512  # within a variable
 SAVED_VALUES = 100_000  # within all parts
-INNER_LOOPS = 16  # that a launch watches
+INNER_LOOPS = 16  # of which a launch watches all variables
 FOLDER = str(Path(__file__).parent)
-LIBRARIES = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
 Summary = dict[tuple, object]  # for each value within a variable: its path, which begins with its name, and its mark
 
@@ -58,6 +57,19 @@ class Loop(NamedTuple):
     code: CodeType
     before: Summary
     is_inner: bool
+    line: int
+
+
+class Changes(NamedTuple):
+    """What a rank's loop has done to its variables.
+
+    Attributes:
+        names: Those that have changed, and are not saved.
+        blocking: The place of the loop, for each one whose loss would change a result.
+    """
+
+    names: list[str]
+    blocking: dict[Key, str]
 
 
 class _Sample(NamedTuple):
@@ -65,6 +77,7 @@ class _Sample(NamedTuple):
 
     shape: tuple[int, ...]
     digest: str
+    version: int = 0
 
 
 class Variables:
@@ -75,94 +88,193 @@ class Variables:
 
     Attributes:
         named: The variables that this launch or an earlier one has warned of.
+        kept: Those whose values go into the checkpoints.
     """
 
-    def __init__(self, values: Mapping[str, Any]) -> None:
+    def __init__(self, values: Mapping[str, Any], harmless: Collection[str]) -> None:
         self._values = values
+        self._harmless = harmless
         self._loops: list[Loop] = []
-        self._inner_loops_left = INNER_LOOPS
+        self._inner_loops = 0
+        self._moving: set[str] = set()  # variables that an inner loop has changed
+        self._above: set[str] | None = None  # the names in the code above the inner loop, once that has run
+        self._at_epoch: dict[Key, dict[str, Any]] = {}  # of the kept ones among them
         self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
+        self._saved: set[int] = set()  # what the parts could reach at the latest look
+        self._verdicts: dict[tuple, bool] = {}
         self._clocks = [clock() for clock in CLOCKS]
         self._visits: Counter[str] = Counter()  # by variable, in one summary
         self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
         self.named: list[str] = []
+        self.kept: set[Key] = set()
 
     @diagnostic("the variables", lambda: None)
     def watch(self, saved: Iterable[object], is_inner: bool) -> None:
         """Note the variables of the frame whose loop is beginning."""
-        if is_inner:
-            self._inner_loops_left -= 1
-        if self._inner_loops_left >= 0 and logger.isEnabledFor(logging.WARNING):
-            frame = next(each for each in _callers() if not each.f_code.co_flags & inspect.CO_GENERATOR)
-            summary = self._summary(frame, _reachable(saved))
-            first = self._first_paths.setdefault(is_inner, set(summary))  # later epochs also have leftover temporaries
-            self._loops.append(Loop(frame.f_code, {path: summary[path] for path in summary if path in first}, is_inner))
+        self._inner_loops += is_inner
+        frame = loop_frame()
+        is_late = self._inner_loops > INNER_LOOPS
+        if not is_late:
+            self._saved = _reachable(saved)
+        summary = self._summary(frame, self._saved, self._moving if is_late else None)
+        first = self._first_paths.setdefault(is_inner, set(summary))  # later epochs also have leftover temporaries
+        before = {path: summary[path] for path in summary if path in first}
+        if is_inner and self._above is None:
+            outer = self._loops[0]
+            lines = {each.f_code: each.f_lineno for each in _callers()}
+            self._above = _names_between(outer.code, outer.line + 1, lines.get(outer.code, 0))
+            self._above |= set() if frame.f_code is outer.code else _names_between(frame.f_code, 0, frame.f_lineno)
+        self._loops.append(Loop(frame.f_code, before, is_inner, frame.f_lineno))
 
+    @diagnostic("the variables", lambda: None)
     def end_inner_loop(self) -> None:
-        """Stop watching that, because each epoch may set its variables anew."""
-        self._loops = [loop for loop in self._loops if not loop.is_inner]
+        """Note which variables the later inner loops must still watch."""
+        if self._inner_loops in (1, INNER_LOOPS) and self._loops and self._loops[-1].is_inner:
+            self._moving |= {_root(name) for name in self._changed(self._loops[-1], [])}
 
-    def warn(self, comm: MPI.Intracomm, saved: Iterable[object], state: Mapping[str, Any], position: set[int]) -> None:
-        """Name the variables that have changed on any rank, unless they have been named before. Collective.
+    @diagnostic("the variables", lambda: None)
+    def begin_epoch(self) -> None:
+        """Stop watching the inner loop, and copy the kept variables that the code above it may change."""
+        self._loops = [loop for loop in self._loops if not loop.is_inner]
+        if self._above and self._loops:
+            for name, places in self._changed(self._loops[0], [], self._above).items():
+                if self._blocks(self._loops[0], name, places):
+                    self.kept.add(Key(self._loops[0].code.co_name, name, False))
+        used = [key for key in self.kept if not key.is_inner and self._is_used_above(key.name)]
+        self._at_epoch = {key: _copied(self._state(key)) for key in used}
+
+    def _is_used_above(self, name: str) -> bool:
+        return self._above is None or _root(name) in self._above
+
+    @diagnostic("the variables", lambda: Changes([], {}))
+    def changes(self, saved: Iterable[object], state: Mapping[str, Any], position: set[int], in_epoch: bool) -> Changes:
+        """Return the changes in the frames that are still running.
 
         `state` is what the parts save, and `position` has the numbers that a copy of the run's position could have.
         """
-        by_rank = comm.allgather(self._changed(saved, state, position) if self._loops else [])
-        new = [*dict.fromkeys(name for names in by_rank for name in names if name not in self.named)]
-        self.named += new
-        if new and comm.rank == 0:
-            logger.warning(
-                "hpcdist: warning: the loop changes variables that are not saved, so a resume resets them: %s. If "
-                "their values matter in a later batch, keep them in run.values, or pass them to Run. "
-                "Run(..., verify=True) tests a resume, and logging.getLogger(%r).setLevel('ERROR') ends this check",
-                ", ".join(new),
-                logger.name,
-            )
+        self._saved = _reachable([*saved, state])
+        entries = [part for part in state.values() if isinstance(part, dict)]
+        changes = Changes([], {})
+        counters = {name for loop in self._loops for name in _accumulators(loop.code)}
+        for loop in self._loops:
+            changed = self._changed(loop, entries)
+            variables = _running(loop.code) if changed else {}
+            for name, places in changed.items():
+                is_shared = loop.code is self._loops[0].code or _root(name) not in _own_names(loop.code)
+                is_outers = is_shared and name in changes.names and not self._is_used_above(name)
+                blocks = (not loop.is_inner or (in_epoch and not is_outers)) and self._blocks(loop, name, places)
+                if blocks:
+                    changes.blocking[Key(loop.code.co_name, name, loop.is_inner)] = place_of(loop.code, loop.line)
+                value = _found(variables, name)
+                is_position = type(value) is int and value in position and name.rpartition(".")[2] not in counters
+                if blocks or not is_position:
+                    changes.names.append(name)
+        if changes.blocking:  # the same line should keep a patience counter that is 0 at the moment
+            loop = self._loops[0]
+            for name in self._assigned_numbers(loop):
+                if self._blocks(loop, name, {(*name.split("."),)}):
+                    changes.blocking.setdefault(Key(loop.code.co_name, name, False), place_of(loop.code, loop.line))
+        return changes
+
+    def _assigned_numbers(self, loop: Loop) -> Iterator[str]:
+        """Yield the numbers that the loop may assign: its variables, and attributes that their objects' methods set."""
+        variables = _running(loop.code)
+        assigned = _stored_names(loop.code, loop.line)
+        for (name, *keys), mark in loop.before.items():
+            root, _, attribute = name.partition(".")
+            if keys or not isinstance(mark, int | float) or self.is_harmless(name) or name in self._values:
+                continue
+            methods = vars(type(variables.get(root))).items() if attribute else ()
+            codes = (each.__code__ for key, each in methods if key != "__init__" and inspect.isfunction(each))
+            if name in assigned or any(attribute in _stored_names(code, 0) for code in codes):
+                yield name
+
+    @diagnostic("the variables", list)
+    def needed_after_loop(self, keys: Iterable[Key]) -> list[Key]:
+        """Return those of the outer loop's variables that matter even if the loop is skipped."""
+        outer = (key for key in keys if not key.is_inner)
+        return [key for key in outer if self._blocks(self._loops[0], key.name, {(*key.name.split("."),)}, True)]
+
+    @diagnostic("the variables", dict)
+    def kept_values(self, in_epoch: bool) -> dict[str, dict[str, Any]]:
+        """Return the `state_of` each kept variable. None stands for the value that the script gives it."""
+        values: dict[str, Any] = {}
+        has_inner_loop = in_epoch and self._loops and self._loops[-1].is_inner
+        for key in sorted(self.kept):
+            if has_inner_loop and not key.is_inner and self._is_used_above(key.name):
+                values[str(key)] = self._at_epoch.get(key)
+            elif has_inner_loop or not key.is_inner:
+                values[str(key)] = self._state(key)
+        return values
+
+    @diagnostic("the variables", bool)
+    def has_value(self, key: Key, stored: Mapping[str, Any] | None) -> bool:
+        """Return whether a number or a NumPy array is as it was stored, because the script has restored it itself."""
+        pair = (stored or {}).get("value"), self._state(key).get("value")
+        return all(isinstance(each, Number | np.ndarray) for each in pair) and np.array_equal(*pair)
+
+    def _state(self, key: Key) -> dict[str, Any]:
+        frames = (frame for frame in _callers() if frame.f_code.co_name == key.function)
+        with suppress(StopIteration, AttributeError):
+            return state_of(attrgetter(key.name)(SimpleNamespace(**variables_of(next(frames)))))
+        return {}
 
     def array_samples(self) -> dict[str, str]:
         """Return a digest of the arrays in each variable when the outer loop began, except those that it changes."""
         digests: dict[str, str] = {}
         for path, mark in chain.from_iterable(loop.before.items() for loop in self._loops if not loop.is_inner):
             name = path[0]
-            is_known = name in self.named or name in self._in_state
-            if isinstance(mark, _Sample) and not is_known and name.rpartition(".")[2] not in self._values:
+            if name in self.named or name in self._in_state or name.rpartition(".")[2] in self._values:
+                continue
+            if isinstance(mark, _Sample):
                 digests[name] = xxhash.xxh3_64_hexdigest(f"{digests.get(name)} {mark.shape} {mark.digest}".encode())
+            elif type(mark) is int and path[1:] == (ITEMS // 4,):  # a list of indices
+                indices = [self._loops[0].before.get((name, index)) for index in range(ITEMS)]
+                digests[name] = xxhash.xxh3_64_hexdigest(repr([each for each in indices if type(each) is int]).encode())
         return digests
 
-    def warn_of_other_arrays(self, comm: MPI.Intracomm, stored: Mapping[str, str]) -> None:
-        """Name the variables whose `array_samples` differ from the `stored` ones on any rank. Collective."""
-        differing = [name for name, digest in self.array_samples().items() if stored.get(name, digest) != digest]
-        names = [*dict.fromkeys(chain.from_iterable(comm.allgather(differing)))]
-        if names and comm.rank == 0:
-            logger.warning(
-                "hpcdist: warning: these arrays differ from the stopped run's, as random ones do without a seed: %s. "
-                "If they split the data, earlier test samples may now be trained on; seed their generator, or pass "
-                "them to Run",
-                ", ".join(names),
-            )
+    @diagnostic("the variables", dict)
+    def other_arrays(self, stored: Mapping[str, str]) -> dict[str, bool]:
+        """Return the variables whose `array_samples` differ from the `stored` ones, and whether that matters."""
+        names = (name for name, digest in self.array_samples().items() if stored.get(name, digest) != digest)
+        unlisted = (name for name in names if not self.is_harmless(name))
+        return {name: self._blocks(self._loops[0], name, {(*name.split("."),)}) for name in unlisted}
 
-    @diagnostic("the variables", list)
-    def _changed(self, saved: Iterable[object], state: Mapping[str, Any], position: set[int]) -> list[str]:
-        """Return the names that have changed, such as "best" or "self.steps", in the frames that are still running."""
-        reachable = _reachable([*saved, state])
-        entries = [part for part in state.values() if isinstance(part, dict)]
-        frames = {frame.f_code: frame for frame in reversed([*_callers()])}
-        counters = {name for loop in self._loops for name in _accumulators(loop.code)}
+    def is_harmless(self, name: str) -> bool:
+        """Return whether the program has listed a variable, or the object whose attribute it is."""
+        return name in self._harmless or _root(name) in self._harmless
+
+    def _blocks(self, loop: Loop, name: str, places: set[Place], skips_loop: bool = False) -> bool:
+        question = loop.code, loop.line, frozenset(places), skips_loop
+        if question not in self._verdicts:
+            frames = {frame.f_code: variables_of(frame) for frame in _callers()}
+            has_arrays = _has_arrays(_found(frames.get(loop.code, {}), name), DEPTH)
+            is_saved = partial(_is_saved, ids=self._saved)
+            flow = Flow(frames, is_saved, loop.code, loop.line, places, has_arrays, skips_loop)
+            self._verdicts[question] = flow.matters()
+        return self._verdicts[question]
+
+    def _changed(self, loop: Loop, entries: list[dict], among: Collection[str] | None = None) -> dict[str, set[Place]]:
+        """Return the names that have changed, such as "best" or "self.steps", and the places within them."""
+        names = {root for path in loop.before if (root := _root(path[0])) in (among or [root])}
+        frame = next((frame for frame in _callers() if frame.f_code is loop.code), None) if names else None
+        if frame is None:
+            return {}
 
         def is_copy(name: str, mark: object) -> bool:
-            if name in self._values or any(part.get(name, part) is mark for part in entries):
-                return True
-            return type(mark) is int and mark in position and name not in counters
+            return name in self._values or any(part.get(name, part) is mark for part in entries)
 
-        changed = []
-        for code, before, _ in (loop for loop in self._loops if loop.code in frames):
-            now = self._summary(frames[code], reachable, {path[0].partition(".")[0] for path in before})
-            present = {*frames[code].f_globals, *_locals_of(frames[code])}
-            self._in_state.update(path[0] for path in before.keys() - now.keys() if path[0] in present)
-            for path, mark in before.items():
-                has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
-                if has_changed and not is_copy(path[0].rpartition(".")[2], now[path]):
-                    changed.append(path[0])
+        now = self._summary(frame, self._saved, names)
+        variables = variables_of(frame)
+        if entries:
+            self._in_state.update(path[0] for path in loop.before.keys() - now.keys() if path[0] in variables)
+        changed: dict[str, set[Place]] = {}
+        for path, mark in loop.before.items():
+            name = path[0]
+            has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
+            if has_changed and not is_copy(name.rpartition(".")[2], now[path]) and not self.is_harmless(name):
+                has_key = path[1:] and isinstance(path[1], str) and isinstance(_found(variables, name), dict)
+                changed.setdefault(name, set()).add((*name.split("."), *(path[1:2] if has_key else ())))
         return changed
 
     def _is_time(self, before: object, now: object) -> bool:
@@ -179,9 +291,11 @@ class Variables:
     def _summary(self, frame: FrameType, saved: set[int], names: Collection[str] | None = None) -> Summary:
         targets = _loop_targets(frame.f_code)
         summary: Summary = {}
+        if names is not None and not names:
+            return summary
         skipped = set(saved)
         self._visits.clear()
-        for name, value in {**frame.f_globals, **_locals_of(frame)}.items():
+        for name, value in variables_of(frame).items():
             if name not in targets and name.strip("_") and not name.startswith("__") and name in (names or [name]):
                 with suppress(Exception):  # a proxy may fail in any way when it is looked at
                     summary.update(self._marks((name,), value, skipped, DEPTH))
@@ -200,7 +314,7 @@ class Variables:
         elif _is_array(value):
             if _memory(value) not in skipped:
                 skipped.add(id(value))  # a second name for it is not reported
-                yield path, _mark_of_array(value)
+                yield path, _mark_of_array(value, is_variable=len(path) == 1)
         elif (state := _generator_state(value)) is not None:
             yield path, xxhash.xxh3_64_hexdigest(state)
         elif (items := _items(value)) is not None:
@@ -214,7 +328,9 @@ class Variables:
                 yield from self._marks((f"{path[0]}.{key}",) if is_named else (*path, key), item, skipped, depth - 1)
 
 
-def _mark_of_array(array: Any) -> object:
+def _mark_of_array(array: Any, is_variable: bool) -> object:
+    if is_variable and is_tensor(array) and (sample := sample_of_tensor(array)) is not None:
+        return _Sample(tuple(array.shape), xxhash.xxh3_64_hexdigest(sample), array._version)
     if is_tensor(array):  # PyTorch cannot swap a tensor that has a weak reference, so this refers to its storage
         return _Identity(array.untyped_storage()), 0 if array.is_inference() else array._version
     sample = sample_of(array)
@@ -242,6 +358,66 @@ def _callers() -> Iterator[FrameType]:
     while frame := frame and frame.f_back:
         if not frame.f_code.co_filename.startswith(FOLDER):
             yield frame
+
+
+def loop_frame() -> FrameType:
+    """Return the frame that draws from the run's iterator."""
+    return next(each for each in _callers() if not each.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return the variables that a frame can see."""
+    return {**frame.f_globals, **_locals_of(frame)}
+
+
+def holders_of(objects: Collection[int]) -> dict[str, int]:
+    """Return the loop's variables that refer to one of `objects`, which are given by their IDs, and that ID."""
+    frame = loop_frame()
+    used = _names_between(frame.f_code, frame.f_lineno, sys.maxsize)
+    return {name: id(value) for name, value in variables_of(frame).items() if id(value) in objects and name in used}
+
+
+def reassigned(code: CodeType, holders: Mapping[str, int]) -> list[str]:
+    """Return those `holders` in the function `code` that now refer to another object."""
+    variables = _running(code)
+    return [name for name, held in holders.items() if name in variables and id(variables[name]) != held]
+
+
+def place_of(code: CodeType, line: int) -> str:
+    """Return a line of the program as messages name it."""
+    return f"line {line} of {Path(code.co_filename).name}"
+
+
+def _running(code: CodeType) -> dict[str, Any]:
+    return next((variables_of(frame) for frame in _callers() if frame.f_code is code), {})
+
+
+def _root(name: str) -> str:
+    return name.partition(".")[0]
+
+
+def _found(variables: Mapping[str, Any], name: str) -> Any:
+    root, _, attribute = name.partition(".")
+    return getattr(variables.get(root), attribute, None) if attribute else variables.get(root)
+
+
+def _own_names(code: CodeType) -> set[str]:
+    return {*code.co_varnames, *code.co_cellvars}
+
+
+def _names_between(code: CodeType, first: int, last: int) -> set[str]:
+    """Return the names that these lines of `code` use."""
+    lines = ((getattr(each.positions, "lineno", None) or 0, each) for each in dis.get_instructions(code))
+    used = (each.argval for line, each in lines if first <= line <= last and each.opname != "LOAD_CONST")
+    names = (each if isinstance(each, tuple) else [each] for each in used)
+    return {name for name in chain.from_iterable(names) if isinstance(name, str)}
+
+
+@cache
+def _stored_names(code: CodeType, first: int) -> set[object]:
+    """Return the variables and attributes that `code` assigns from the line `first` on."""
+    stores = (each for each in dis.get_instructions(code) if each.opname.startswith("STORE") and each.positions)
+    return {each.argval for each in stores if (getattr(each.positions, "lineno", None) or 0) >= first}
 
 
 def _locals_of(frame: FrameType) -> dict[str, Any]:
@@ -298,6 +474,22 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]] | None:
         return ()
     is_module = "torch" in sys.modules and isinstance(value, sys.modules["torch"].nn.Module)
     return chain(value.named_parameters(), value.named_buffers()) if is_module else None
+
+
+def _copied(state: dict[str, Any]) -> dict[str, Any]:
+    tensors: list[Any] = []  # PyTorch cannot copy those within a graph
+    walk(state, lambda path, leaf: tensors.extend([leaf] if is_tensor(leaf) else []))
+    return deepcopy(state, {id(tensor): tensor.detach().clone() for tensor in tensors})
+
+
+def _has_arrays(value: Any, depth: int) -> bool:
+    if _is_array(value):
+        return math.prod(value.shape) > 1
+    return bool(depth) and any(_has_arrays(item, depth - 1) for _, item in _items(value) or ())
+
+
+def _is_saved(value: Any, ids: set[int]) -> bool:
+    return not isinstance(value, PLAIN) and (_is_among(value, ids) or (_is_array(value) and _memory(value) in ids))
 
 
 def _has_attributes(value: Any) -> bool:

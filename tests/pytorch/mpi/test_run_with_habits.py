@@ -92,12 +92,11 @@ def reading(folder, tick, split_seed=0, offset=0, wrap=lambda loader: loader):
 @pytest.mark.parametrize(
     ("change", "message"), [({}, None), ({"split_seed": 1}, "random_split"), ({"offset": 1}, "the first batch differs")]
 )
-def test_other_data_in_batches_of_an_own_class_is_named(shared_folder, caplog, change, message):
+def test_other_data_in_batches_of_an_own_class_is_refused(shared_folder, caplog, change, message):
     stopped(reading, shared_folder, 2, COMM)
-    finished(reading, shared_folder, **change)
-    log = COMM.bcast(caplog.text)
-    assert log.count("warning") == bool(message)
-    assert (message or "") in log
+    with pytest.raises(hpcdist.ArgumentError, match=message) if message else nullcontext():
+        finished(reading, shared_folder, **change)
+    assert "warning" not in COMM.bcast(caplog.text)
 
 
 class Noise(data.Dataset):
@@ -138,21 +137,21 @@ def cycle(loader):
 
 
 @pytest.mark.parametrize("is_cycled", [True, False])
-def test_a_single_draw_from_a_cycled_loader_is_named_before_the_resumed_step(shared_folder, caplog, is_cycled):
-    def train(folder, tick):
+def test_a_single_draw_from_a_cycled_loader_stops_each_later_resume(shared_folder, caplog, is_cycled):
+    def train(folder, tick, **options):
         validation = data.DataLoader(range(9), shuffle=True)
         batches = cycle(validation)
-        run = hpcdist.Run(folder)
+        run = hpcdist.Run(folder, **options)
         for step, _ in run.enumerate(range(5)):
             if step == 0:
                 next(batches if is_cycled else iter(validation))
             tick(run)
 
     stopped(train, shared_folder, 2, COMM)
-    stopped(train, shared_folder, 3, COMM)  # this launch draws nothing
-    caplog.clear()
-    finished(train, shared_folder)
     assert ("calls next() on a DataLoader" in COMM.bcast(caplog.text)) == is_cycled
+    stopped(train, shared_folder, 3, COMM, harmless=["loaders"])  # this launch draws nothing
+    with pytest.raises(hpcdist.ArgumentError, match="calls next") if is_cycled else nullcontext():
+        finished(train, shared_folder)
 
 
 def patched():
@@ -207,11 +206,17 @@ def test_a_layer_that_was_used_only_under_no_sync_before_the_stop_is_reduced(sha
     assert_exact(train, shared_folder, COMM, steps=(1, 3))
 
 
-def test_a_resume_names_the_length_of_the_schedule_that_it_overrides(shared_folder, caplog):
-    for epochs in (2, 4):
+def test_a_resume_refuses_another_length_of_the_schedule(shared_folder):
+    def launch(epochs, **options):
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 1.0)
-        cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs)
-        assert [
-            *hpcdist.Run(shared_folder, schedule=torch.optim.lr_scheduler.ChainedScheduler([cosine])).epochs(epochs)
-        ]
-    assert "T_max of schedule[0] to 4, but the schedule keeps its stored 2" in COMM.bcast(caplog.text)
+        schedule = torch.optim.lr_scheduler.ChainedScheduler(
+            [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs)]
+        )
+        return [*hpcdist.Run(shared_folder, schedule=schedule, **options).epochs(epochs)]
+
+    launch(2)
+    with pytest.raises(
+        hpcdist.ArgumentError, match=r"T_max of schedule\[0\] to 4, but the schedule keeps its stored 2"
+    ):
+        launch(4)
+    assert launch(4, harmless=["schedule"]) == [2, 3]

@@ -1,6 +1,7 @@
 """`hpcdist.Run` with PyTorch: what tests/soak/generated_loops does not draw, and the reports of inexact loops."""
 
 import itertools
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -18,8 +19,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.utils import data
 
 import hpcdist
-from hpcdist.checkpoint import Store, require_finite
+from hpcdist.checkpoint import Store, committed, require_finite
 from hpcdist.checkpoint.tool.command import checkpoint
+from hpcdist.sgd.loop import saver
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
 
@@ -63,7 +65,8 @@ def train(
     parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "rng": samples.rng, without: None}
     run = hpcdist.Run(folder, comm=ranks, values={"seen": []}, **parts)
     for epoch in run.epochs(2):
-        sampler.set_epoch(0 if without == "set_epoch" else epoch)
+        if without != "set_epoch":
+            sampler.set_epoch(epoch)
         for _, (x, y) in around(run.enumerate(loader)):
             optimizer.zero_grad()
             (model(torch.as_tensor(x)).squeeze() - y).square().mean().backward()
@@ -171,35 +174,93 @@ class Rotating(list):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"without": "scheduler"}, "has a learning-rate scheduler that is not saved"),
-        ({"without": "optimizer"}, "steps an optimizer (NAdam) that is not saved"),
+        ({"without": "scheduler"}, "has a scheduler that is not saved"),
+        ({"without": "optimizer"}, "steps the optimizer NAdam, which is not saved"),
         ({"without": "model"}, "updates parameters that are not saved"),
         ({"without": "rng"}, "the first batch differs"),
-        ({"without": "set_epoch"}, "call sampler.set_epoch"),
         ({"around": lambda pairs: (first for first, _ in itertools.pairwise(pairs))}, "If a prefetcher reads ahead"),
         ({"around": lambda pairs: zip(pairs, data.DataLoader(Samples(99), 2), strict=False)}, "calls next() on a"),
         ({"sampler": Rotating(range(10))}, "the sampler's order differs"),
     ],
 )
-def test_a_loop_that_cannot_be_exact_is_reported(shared_folder, caplog, options, message):
-    stopped(train, shared_folder, 7, COMM, **options)
-    finished(train, shared_folder, **options)
-    assert COMM.bcast(message in caplog.text)
+def test_a_loop_that_cannot_be_exact_is_refused(shared_folder, options, message):
+    is_refused_at_once = "not saved" in message
+    if not is_refused_at_once:
+        stopped(train, shared_folder, 7, COMM, **options)
+    with pytest.raises(hpcdist.ArgumentError, match=re.escape(message)):
+        finished(train, shared_folder, **options)
+    assert COMM.bcast(len(committed(shared_folder))) == (not is_refused_at_once)
 
 
-def test_an_ignored_learning_rate_and_a_replaced_optimizer_are_reported(shared_folder, caplog):
-    model = network()
-    for epochs, rate in ((1, 0.5), (2, 0.25)):
-        run = hpcdist.Run(shared_folder, model=model, optimizer=torch.optim.Adam(model.parameters(), rate))
-        for _ in run.epochs(epochs):
-            optimizer = torch.optim.Adam(model.parameters())
-            for index in range(2):
-                model(torch.tensor(index)).backward()
+def test_the_sampler_follows_the_epochs_without_set_epoch(shared_folder):
+    for step in (2, 7):
+        stopped(train, shared_folder / "without", step, COMM, without="set_epoch")
+    seen = finished(train, shared_folder / "without", without="set_epoch").seen
+    assert seen == finished(train, shared_folder / "with").seen
+
+
+@pytest.mark.parametrize("has_scheduler", [False, True])
+def test_an_edited_rate_applies_to_the_rest_of_the_schedule(shared_folder, has_scheduler):
+    def loop(folder, tick, rate):
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), rate)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step) if has_scheduler else None
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer, scheduler=scheduler)
+        rates = [optimizer.param_groups[0]["lr"]]
+        for _ in run.epochs(2):
+            for _ in run.enumerate(range(2)):
+                rates.append(optimizer.param_groups[0]["lr"])
                 optimizer.step()
-    log = COMM.bcast(caplog.text)
-    assert "sets lr of optimizer to [0.25], but the run began with [0.5]" in log
-    assert "an optimizer (Adam) that is not saved" in log
-    assert "only between epochs" in log
+                if scheduler:
+                    scheduler.step()
+                else:
+                    optimizer.param_groups[0]["lr"] *= 0.5
+                tick(run)
+        return rates
+
+    stopped(loop, shared_folder, 1, COMM, rate=1.0)
+    stopped(loop, shared_folder, 2, COMM, rate=8.0)
+    assert finished(loop, shared_folder, rate=8.0) == [8, 2, 1]
+
+
+def test_an_optimizer_that_the_loop_creates_stops_a_resume(shared_folder, caplog):
+    def loop(epochs):
+        model = network()
+        for _ in hpcdist.Run(shared_folder, model=model).epochs(epochs):
+            optimizer = torch.optim.Adam(model.parameters())
+            model(torch.tensor(0)).backward()
+            optimizer.step()
+
+    loop(1)
+    assert "a resume will be refused" in COMM.bcast(caplog.text)
+    with pytest.raises(hpcdist.ArgumentError, match="the optimizer Adam, which is not saved"):
+        loop(2)
+
+
+def test_a_loop_without_an_inner_one_is_told_when_it_saves(shared_folder, caplog):
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters())
+    for _ in hpcdist.Run(shared_folder, model=model, optimizer=optimizer).epochs(1):
+        optimizer.step()
+        optimizer.step()
+    assert "only between epochs" in COMM.bcast(caplog.text)
+
+
+def test_an_unapplied_sparse_gradient_is_saved(shared_folder, monkeypatch):
+    def loop(folder, tick):
+        model = network(sparse=True)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for step, _ in run.enumerate(range(8)):
+            model(torch.tensor([step, 1])).sum().backward()
+            if step % 4 == 3:
+                optimizer.step()
+                optimizer.zero_grad()
+            tick(run)
+        return model[0].weight.tolist()
+
+    monkeypatch.setattr(saver, "USUAL_ACCUMULATION", 0)
+    assert_exact(loop, shared_folder, COMM)
 
 
 def test_a_first_step_that_a_loss_scaler_skips_is_not_taken_for_a_prefetcher(shared_folder, caplog):
@@ -244,8 +305,9 @@ def test_require_finite_takes_tensors(shared_folder, form):
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_the_sampler_warns_only_if_it_is_read_ahead(caplog, workers):
+def test_the_sampler_refuses_its_state_only_if_it_is_read_ahead(workers):
     sampler = hpcdist.DistributedSampler(COMM, 120, 12)
     for _ in data.DataLoader(range(120), batch_sampler=sampler, num_workers=workers):
-        sampler.state_dict()
-    assert COMM.bcast(caplog.text.count("read ahead in the sampler")) == workers
+        with pytest.raises(hpcdist.ArgumentError, match="read ahead in the sampler") if workers else nullcontext():
+            sampler.state_dict()
+        break

@@ -25,17 +25,20 @@ def test_each_element_gets_its_sum_once(law, examples, scale):
 
 
 def drift_warnings(folder, caplog, **parts):
-    run = hpcdist.Run(folder, save_every=1, **parts)
-    for _ in run.enumerate(range(3)):
-        pass
-    return COMM.bcast([record.getMessage() for record in caplog.records if record.name == "hpcdist.drift"])
+    """Return the refusal or the warnings about drift."""
+    try:
+        for _ in hpcdist.Run(folder, save_every=1, **parts).enumerate(range(3)):
+            pass
+    except hpcdist.ArgumentError as error:
+        return [f"refused: {error}"]
+    return COMM.bcast([text for text in caplog.messages if "drifted apart" in text])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_parameters_that_were_not_broadcast_are_named(shared, caplog, dtype):
+def test_parameters_that_were_not_broadcast_are_refused(shared, caplog, dtype):
     torch.manual_seed(COMM.rank)
     (warning,) = drift_warnings(shared, caplog, model=nn.Linear(2, 2, dtype=dtype))
-    assert "in model (such as model/weight)" in warning
+    assert "refused: the ranks have drifted apart in model (such as model/weight)" in warning
 
 
 def test_buffers_stages_and_local_optimizers_may_differ(shared, caplog):
@@ -57,10 +60,10 @@ def test_equally_shaped_stages_of_pytorch_may_differ_but_its_import_hides_nothin
     assert drift_warnings(shared / "replicas", caplog, model=model)
 
 
-def test_shadowed_warns(caplog):
+def test_shadowed_is_refused():
     model = nn.Linear(2, 2)
-    Distributed(COMM, model, torch.optim.SGD(model.parameters(), 0.1), algorithm="shadowed").close()
-    assert caplog.text.count("samples are dropped") == (COMM.rank == 0)
+    with pytest.raises(hpcdist.ArgumentError, match="leaves the last rank out"):
+        Distributed(COMM, model, torch.optim.SGD(model.parameters(), 0.1), algorithm="shadowed")
 
 
 def test_a_module_may_override_named_parameters(shared, caplog):
@@ -70,4 +73,4 @@ def test_a_module_may_override_named_parameters(shared, caplog):
 
     torch.manual_seed(COMM.rank)
     (warning,) = drift_warnings(shared, caplog, model=Own(2, 2))
-    assert "in model (such as model/weight)" in warning
+    assert "refused: the ranks have drifted apart in model (such as model/weight)" in warning

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from mpi4py.MPI import COMM_WORLD as COMM
 
 from hpcdist.checkpoint import committed
+from hpcdist.errors import ArgumentError
 from hpcdist.sgd.loop import notes
 from soak.generated_loops.cases import case_of
 from soak.generated_loops.loop import train
@@ -34,13 +35,15 @@ def send(name):
 
 
 def notices_omission(case, folder):
-    """Return whether a resume without a piece of the loop's state reports that it is not exact."""
-    # The drift warning has its own logger, so it still reaches stderr and fails the generator.
-    with mock.patch.object(notes, "logger") as logger, mock.patch("hpcdist.sgd.loop.variables.logger"):
-        for launch in range(2):
-            with suppress(SystemExit):
-                train(case, folder, launch, None, lambda step: step >= 2 and send("SIGUSR1"), case.omission)
-    return "the resume is not exact" in str(logger.mock_calls)
+    """Return whether a loop without a piece of its state is refused, at the latest when its resume is verified."""
+    try:
+        with mock.patch.object(notes, "logger"):  # a warning would fail the generator
+            for launch in range(2):
+                with suppress(SystemExit):
+                    train(case, folder, launch, None, lambda step: step >= 2 and send("SIGUSR1"), case.omission)
+    except ArgumentError as error:
+        return any(words in str(error) for words in ("the resume is not exact", "not saved", "would be reset"))
+    return False
 
 
 def advance(case, folder, events):

@@ -1,0 +1,342 @@
+"""Follow a value that a resume would lose through the program's source, to see whether it can change a result.
+
+The value matters if it reaches a part or a written model, or a branch that does more than log. The program's own
+functions are entered. Any other call passes its arguments on to its result, unless its name is listed here.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import sysconfig
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+from hpcdist.sgd.loop.run import Run
+
+LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{Path(__file__).parents[2]}/")
+ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
+WRITERS = {"save", "savez", "savez_compressed", "save_file", "save_pretrained", "dump", "copyfile", "copy2", "tofile"}
+ADDING = {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
+OVERWRITING = {"clear", "fill", "fill_", "zero_", "copy_", "set", "normal_", "uniform_", "seed", "manual_seed"}
+OUTPUTS = {"copyto": 0, "Recv": 0, "Allreduce": 1, "Reduce": 1, "Allgather": 1, "Gather": 1, "Scatter": 1}  # positions
+FORMS = {"shape", "dtype", "ndim", "device"}
+DEPTH = 5  # of calls, and of the keys below a variable
+PASSES = 3  # over the body of a loop
+
+Place = tuple[str, ...]  # a variable, and the attributes and constant keys below it
+Lost = set[Place]  # the places that depend on the lost value; within an expression's value, () is all of it
+
+
+class _Reached(Exception):
+    """The lost value matters."""
+
+
+@dataclass
+class _Scope:
+    code: CodeType
+    objects: Mapping[str, Any]  # the present values of its variables, where they are known
+    lost: Lost = field(default_factory=set)
+    returned: Lost = field(default_factory=set)
+    tests: list[ast.expr] = field(default_factory=list)  # the enclosing conditions that depend on the lost value
+    keys: set[str] = field(default_factory=set)  # targets of loops that are complete within a step
+    members: set[str] = field(default_factory=set)  # targets of loops over a part
+    may_have_returned: bool = False
+
+
+@dataclass
+class Flow:
+    """One lost value.
+
+    Attributes:
+        frames: The variables of the program's running functions, from the innermost.
+        is_saved: Returns whether an object belongs to a part.
+        code: The function that has the value.
+        line: The line of the loop that resumes.
+        places: Where the value is.
+        has_arrays: Whether it could be a model. Writing a list of numbers is logging.
+        skips_loop: Whether the run has ended, so that only the code after the loop counts.
+    """
+
+    frames: Mapping[CodeType, Mapping[str, Any]]
+    is_saved: Callable[[Any], bool]
+    code: CodeType
+    line: int
+    places: Lost
+    has_arrays: bool
+    skips_loop: bool = False
+
+    def matters(self) -> bool:
+        """Return whether the value can change a result. Without the source, it cannot be shown to."""
+        try:
+            for code in self.frames:
+                self._has_begun = False
+                self._calls = [code]
+                self._block(_statements_of(code), _Scope(code, self.frames[code]))
+        except _Reached:
+            return True
+        return False
+
+    def _block(self, statements: Iterable[ast.stmt], scope: _Scope) -> None:
+        for node in statements:
+            if not self._has_begun and scope.code is self.code and node.lineno <= self.line <= _end_of_header(node):
+                self._has_begun = True
+                scope.lost |= self.places
+                if self.skips_loop:
+                    continue
+            self._statement(node, scope)
+
+    def _statement(self, node: ast.stmt, scope: _Scope) -> None:
+        match node:
+            case ast.Assign(targets, value):
+                lost = self._value(value, scope)
+                for target in targets:
+                    self._assign(target, lost, scope, value)
+            case ast.AnnAssign(target, _, ast.expr() as value):
+                self._assign(target, self._value(value, scope), scope, value)
+            case ast.AugAssign(target, _, value):
+                self._change(target, self._value(value, scope), scope)
+            case ast.Expr(value):
+                self._value(value, scope, is_statement=True)
+            case ast.Return(value):
+                scope.returned |= self._value(value, scope) | ({()} if scope.tests else set())
+                scope.may_have_returned |= bool(scope.tests)
+            case ast.Break() | ast.Continue() if scope.tests:
+                raise _Reached
+            case ast.If(test, body, orelse):
+                tests = [test] if self._value(test, scope) else []
+                before = set(scope.lost)
+                self._branch(body, tests, scope)
+                before, scope.lost = scope.lost, before
+                self._branch(orelse, tests, scope)
+                scope.lost |= before
+            case ast.For(target, items, body, orelse):
+                lost = {()} if self._value(items, scope) else set()
+                names = {each.id for each in ast.walk(target) if isinstance(each, ast.Name)}
+                sources = [_place(each) for each in ast.walk(items)]
+                if not any(place[1:] and place[-1] in ("epochs", "enumerate") for place in sources):
+                    scope.keys |= names
+                    scope.members |= names if any(self._is_in_part(place, scope) for place in sources) else set()
+                for _ in range(PASSES):
+                    self._set(target, lost, scope)
+                    self._branch(body, [items] if lost else [], scope)
+                self._block(orelse, scope)
+            case ast.While(test, body):
+                for _ in range(PASSES):
+                    self._branch(body, [test] if self._value(test, scope) else [], scope)
+            case ast.With(_, body):
+                self._block(body, scope)
+            case ast.Try(body, _, orelse, finalbody):
+                self._block([*body, *orelse, *finalbody], scope)
+            case ast.Match(subject, cases):
+                body = [each for case in cases for each in case.body]
+                self._branch(body, [subject] if self._value(subject, scope) else [], scope)
+
+    def _branch(self, body: Sequence[ast.stmt], tests: list[ast.expr], scope: _Scope) -> None:
+        outer = scope.tests
+        scope.tests = outer + tests
+        self._block(body, scope)
+        if not scope.may_have_returned:  # otherwise the condition also decides on all that follows
+            scope.tests = outer
+
+    # --- assignments ---
+
+    def _assign(self, target: ast.expr, lost: Lost, scope: _Scope, value: ast.expr) -> None:
+        if isinstance(target, ast.Tuple | ast.List):
+            for index, each in enumerate(target.elts):
+                item = value.elts[index] if len(getattr(value, "elts", ())) == len(target.elts) else value
+                self._assign(each, _below(lost, (str(index),)), scope, item)
+            return
+        if scope.tests:
+            if any(_is_record(test, target, value) for test in scope.tests):
+                raise _Reached
+            self.has_arrays |= not (lost or isinstance(value, ast.Constant))  # such as a copy of the best weights
+            lost = {()}
+        if isinstance(target, ast.Subscript) and not _covers(target.slice, scope):
+            self._change(target.value, lost | self._value(target.slice, scope), scope)
+            return
+        if lost and not isinstance(target, ast.Name):
+            self._guard(target, scope)
+        self._set(target, lost, scope)
+
+    def _set(self, target: ast.expr, lost: Lost, scope: _Scope) -> None:
+        for each in getattr(target, "elts", ()):
+            self._set(each, lost, scope)
+        if place := _place(target):
+            scope.lost = {each for each in scope.lost if each[: len(place)] != place}
+            scope.lost |= {(*place, *keys)[:DEPTH] for keys in lost}
+
+    def _change(self, target: ast.expr, lost: Lost, scope: _Scope) -> None:
+        if lost or scope.tests:
+            self._guard(target, scope)
+            self._set(target, {()}, scope)
+
+    def _guard(self, target: ast.expr, scope: _Scope) -> None:
+        """End the search if `target`, which gets the lost value, belongs to a part."""
+        if self._is_in_part(_place(target), scope):
+            raise _Reached
+
+    def _is_in_part(self, place: Place, scope: _Scope) -> bool:
+        holders = (_object(place[:end], scope) for end in range(1, len(place) + 1))
+        return "param_groups" in place or bool(scope.members & {*place[:1]}) or any(map(self.is_saved, holders))
+
+    # --- expressions ---
+
+    def _value(self, node: ast.AST | None, scope: _Scope, is_statement: bool = False) -> Lost:
+        match node:
+            case None | ast.Lambda():
+                return set()
+            case ast.Attribute(_, name) if name in FORMS:
+                return set()
+            case ast.Call():
+                return self._call(node, scope, is_statement)
+            case ast.Name(name):
+                return _below(scope.lost, (name,))
+            case ast.Attribute(owner, key) | ast.Subscript(owner, ast.Constant(str(key))):
+                return _below(self._value(owner, scope), (key,))
+            case ast.Tuple(items):
+                return {(str(index),) for index, item in enumerate(items) if self._value(item, scope)}
+        parts = [self._value(child, scope) for child in ast.iter_child_nodes(node)]
+        return {()} if any(parts) else set()
+
+    def _call(self, node: ast.Call, scope: _Scope, is_statement: bool) -> Lost:
+        owner = getattr(node.func, "value", None) if isinstance(node.func, ast.Attribute) else None
+        name = getattr(node.func, "attr", getattr(node.func, "id", ""))
+        callee = _object(_place(node.func), scope)
+        function = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
+        with suppress(ValueError):
+            function = inspect.unwrap(function)  # type: ignore[arg-type]
+        code = getattr(function, "__code__", None)
+        if code and _statements_of(code) and code not in self._calls and len(self._calls) < DEPTH:
+            receiver = [owner] if owner and code.co_varnames[:1] == ("self",) else []
+            return self._enter(function, receiver if inspect.isroutine(callee) else [node.func], node, scope)
+        outputs = [each.value for each in node.keywords if each.arg == "out"]
+        if name in OUTPUTS and "IN_PLACE" not in ast.unparse(node):
+            outputs += node.args[OUTPUTS[name] :][:1]
+        given = [*node.args, *(each.value for each in node.keywords)]
+        inputs = [each for each in given if each not in outputs and self._value(each, scope)]
+        is_own_lost = bool(self._value(owner if name in ("state_dict", "items", "values") else node.func, scope))
+        lost: Lost = {()} if inputs or is_own_lost else set()
+        if name in ACTIONS and (lost or scope.tests):
+            raise _Reached
+        if name in WRITERS and _place(node.func)[:1] not in [("json",), ("yaml",)]:
+            is_log = any(map(_place, inputs))
+            is_name_lost = any(isinstance(each, ast.JoinedStr) for each in inputs)
+            if (lost and self.has_arrays) or is_name_lost or (scope.tests and not is_log):
+                raise _Reached
+        if owner and inspect.ismodule(_object(_place(owner), scope)) and not name.endswith("seed"):
+            if name.endswith("_") and lost:  # such as clip_grad_norm_
+                raise _Reached
+        elif owner and name in OVERWRITING:
+            outputs.append(owner)
+            lost = {()} if inputs else set()
+        elif owner and (name in ADDING or (name.endswith("_") and not name.endswith("__"))):
+            self._change(owner, {()} if inputs else set(), scope)
+        elif owner and is_statement and (inputs or scope.tests):
+            self._guard(owner, scope)
+        if name == "shuffle" and node.args:
+            self._change(node.args[0], lost, scope)
+        for output in outputs:
+            self._set(output, set(), scope)
+            self._change(output, lost, scope)
+        return lost
+
+    def _enter(self, function: Any, receiver: Sequence[Any], node: ast.Call, scope: _Scope) -> Lost:
+        """Follow a call of the program's own function, which shares its arguments and outer variables."""
+        code = function.__code__
+        arguments = dict(zip(code.co_varnames[: code.co_argcount], [*receiver, *node.args], strict=False))
+        arguments |= {each.arg: each.value for each in node.keywords if each.arg}
+        own = {*code.co_varnames, *code.co_cellvars}
+        is_shared = function.__globals__.get("__name__") == scope.objects.get("__name__")
+        shared = {place for place in scope.lost if is_shared and place[0] not in own}
+        objects = {**function.__globals__, **{name: scope.objects.get(name) for name in code.co_freevars}}
+        objects |= dict.fromkeys(own) | {name: _object(_place(each), scope) for name, each in arguments.items()}
+        inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=scope.tests)
+        inner.lost |= {(name, *keys) for name, each in arguments.items() for keys in self._value(each, scope)}
+        if not (inner.lost or inner.tests or code in self.frames or code is self.code):
+            return set()
+        self._calls.append(code)
+        self._block(_statements_of(code), inner)
+        self._calls.pop()
+        scope.lost = (scope.lost - shared) | {place for place in inner.lost if is_shared and place[0] not in own}
+        for name, each in arguments.items():
+            lost = _below(inner.lost, (name,))
+            if not _is_assigned(code, name) or isinstance(objects[name], list | dict):
+                self._set(each, lost, scope)
+        return inner.returned
+
+
+def _below(lost: Lost, place: Place) -> Lost:
+    """Return the part of `lost` that concerns `place`, relative to that."""
+    return {each[len(place) :] for each in lost if each[: len(place)] == place[: len(each)]}
+
+
+def _place(node: ast.AST) -> Place:
+    match node:
+        case ast.Name(name):
+            return (name,)
+        case ast.Attribute(owner, key) | ast.Subscript(owner, ast.Constant(str(key))) if _place(owner):
+            return (*_place(owner), key)
+        case ast.Subscript(owner):
+            return _place(owner)
+    return ()
+
+
+def _object(place: Place, scope: _Scope) -> Any:
+    """Return the present object at `place`, or None. This runs none of the program's code."""
+    value = scope.objects.get(place[0]) if place else None
+    for key in place[1:]:
+        if key == "values" and isinstance(value, Run):
+            value = value.values
+            continue
+        value = dict.get(value, key) if isinstance(value, dict) else inspect.getattr_static(value, key, None)
+    return value
+
+
+def _covers(index: ast.expr, scope: _Scope) -> bool:
+    """Return whether an assignment with this index replaces all that `_place` makes of its target."""
+    if isinstance(index, ast.Constant):
+        return isinstance(index.value, str) or index.value is ...
+    names = {each.id for each in ast.walk(index) if isinstance(each, ast.Name)}
+    return names <= scope.keys
+
+
+def _is_record(test: ast.expr, target: ast.expr, value: ast.expr) -> bool:
+    """Return whether an assignment under `test` keeps a best score, as in `if score > best: best = score`."""
+    sides = ([each.left, *each.comparators] for each in ast.walk(test) if isinstance(each, ast.Compare))
+    return any({ast.unparse(target), ast.unparse(value)} <= {*map(ast.unparse, each)} for each in sides)
+
+
+def _end_of_header(node: ast.stmt) -> int:
+    body = getattr(node, "body", None)
+    return max(node.lineno, body[0].lineno - 1) if body else node.end_lineno or node.lineno
+
+
+@cache
+def _is_assigned(code: CodeType, name: str) -> bool:
+    nodes = (each for statement in _statements_of(code) for each in ast.walk(statement))
+    return any(isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store) for each in nodes)
+
+
+@cache
+def _statements_of(code: CodeType) -> list[ast.stmt]:
+    """Return the body of the program's own function or module, or nothing for a library's or one without source."""
+    if code.co_filename.startswith(LIBRARIES) or "-packages/" in code.co_filename:
+        return []
+    tree = _parsed("".join(linecache.getlines(code.co_filename)))
+    if code.co_name == "<module>":
+        return tree.body
+    for node in ast.walk(tree):
+        is_named = isinstance(node, ast.FunctionDef) and node.name == code.co_name
+        if is_named and min(each.lineno for each in (node, *node.decorator_list)) == code.co_firstlineno:
+            return node.body
+    return []
+
+
+_parsed = cache(ast.parse)

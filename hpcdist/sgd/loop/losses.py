@@ -1,0 +1,146 @@
+"""What a resume would lose: warn of it at a save, note it in the checkpoint, and refuse to resume with it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from types import CodeType
+from typing import Any
+
+from mpi4py import MPI
+
+from hpcdist.checkpoint.nested import items_of
+from hpcdist.sgd.loop.kept import Key, remedy, with_state
+from hpcdist.sgd.loop.notes import Notes, Problems, or_harmless
+from hpcdist.sgd.loop.parts import Part
+from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, place_of, reassigned
+
+CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
+
+
+class Losses:
+    """The findings of all ranks and all launches. The methods are collective, unless they say otherwise.
+
+    Args:
+        comm: The ranks of the run.
+        variables: This rank's variables.
+        notes: The run's messages.
+        harmless: See `Run`.
+        record: This rank's metadata in the restored checkpoint, if there is one.
+        stored: Its kept variables.
+
+    Attributes:
+        problems: The reasons, other than variables, for which a resume is refused.
+    """
+
+    def __init__(
+        self,
+        comm: MPI.Intracomm,
+        variables: Variables,
+        notes: Notes,
+        harmless: Collection[str],
+        record: Mapping[str, Any],
+        stored: dict[str, Any],
+    ) -> None:
+        self._comm = comm
+        self._variables = variables
+        self._notes = notes
+        self._harmless = harmless
+        self._stored = stored
+        self._blocking = {Key(*key): place for *key, place in record.get("blocking", ())}
+        self._after_loop = record.get("blocking after the loop", ())
+        self._asked: set[Key] = set()
+        self._holders: dict[str, int] = {}
+        self._held: dict[int, str] = {}
+        self._code: CodeType | None = None
+        self.problems: Problems = dict(record.get("problems", {}))
+
+    def restored(self, name: str, initial: Any, is_inner: bool) -> Any:
+        """See `Run`. This does not communicate."""
+        key = Key(loop_frame().f_code.co_name, name, is_inner)
+        self._variables.kept.add(key)
+        if (stored := self._stored.get(str(key))) != {}:  # which stands for a value that could not be saved
+            self._asked.add(key)
+        return with_state(initial, stored["value"]) if stored else initial
+
+    def move_into(self, values: dict[str, Any]) -> None:
+        """Give each new entry of `Run.values` the value of the variable that it replaces. This does not communicate."""
+        for key in self._blocking:
+            if key.name in values and (stored := self._stored.get(str(key))):
+                values[key.name] = stored["value"]
+                self._asked.add(key)
+
+    def lost_variables(self, is_inner: bool, skips_loop: bool = False) -> tuple[str, list[str]]:
+        """Return why the loop cannot resume without certain variables, and their names."""
+        variables = self._variables
+        listed = {key: place for key, place in self._blocking.items() if not variables.is_harmless(key.name)}
+        due = [key for key in listed if key.is_inner == is_inner and (not skips_loop or key.name in self._after_loop)]
+        variables.kept.update(due)
+        unsaveable = {key for key in listed if self._stored.get(str(key)) == {}}
+        intact = {key for key in due if variables.has_value(key, self._stored.get(str(key)))}
+        by_rank = self._comm.allgather((self._asked, unsaveable, unsaveable | intact))
+        asked, unsaveables, intacts = zip(*by_rank, strict=True)
+        unsaveable = set.intersection(*unsaveables)
+        unasked = [key for key in due if not any(key in each for each in asked)]
+        if set(unasked) <= set.intersection(*intacts) - unsaveable:
+            return "", []
+        frame = loop_frame()
+        lost = dict.fromkeys(unasked, place_of(frame.f_code, frame.f_lineno))
+        if not is_inner:  # so that one edit is enough
+            lost |= {key: place for key, place in listed.items() if key.is_inner}
+        names = [*dict.fromkeys(key.name for key in lost)]
+        advice = remedy(lost, unsaveable & lost.keys())
+        return f"the checkpoint is intact, but {', '.join(names)} {CONSEQUENCE}. {advice}", names
+
+    def end_resume(self) -> None:
+        """Let go of the stored variables. This does not communicate."""
+        self._stored.clear()
+
+    def watch_parts(self, parts: Mapping[str, Part]) -> None:
+        """Note the loop's variables that refer to a plain part or its entries. This does not communicate."""
+        plain = {name: part.given for name, part in parts.items() if part.is_plain and name != "values"}
+        self._held = {
+            id(each): name for name in plain for each in (plain[name], *(items_of(plain[name]) or {}).values())
+        }
+        self._code = loop_frame().f_code
+        self._holders = holders_of(self._held)
+
+    def reassigned(self) -> dict[str, str]:
+        """Return such a variable that has got another object, by part. This does not communicate."""
+        names = reassigned(self._code, self._holders) if self._code and self._holders else []
+        return {self._held[self._holders[name]]: name for name in names}
+
+    def record(self, changes: Changes, problems: Problems, in_epoch: bool, is_final: bool) -> dict[str, Any]:
+        """Warn of the new findings of any rank, and return the metadata for a save."""
+        variables = self._variables
+        problems = {text: name for text, name in problems.items() if name not in self._harmless}
+        after_loop = variables.needed_after_loop({*changes.blocking, *variables.kept}) if is_final else []
+        by_rank = self._comm.allgather((changes, problems, after_loop))
+        names = [*dict.fromkeys(name for each, _, _ in by_rank for name in each.names)]
+        blocking = {key: place for each, _, _ in by_rank for key, place in each.blocking.items()}
+        variables.kept |= blocking.keys()
+        unasked = {key: place for key, place in blocking.items() if key not in self._asked}
+        new = [name for name in names if name not in variables.named and all(key.name != name for key in self._asked)]
+        if new or unasked.keys() - self._blocking.keys():
+            self._warn(new or [key.name for key in unasked], unasked)
+        variables.named += [name for name in names if name not in variables.named]
+        # A restored variable may not change again in this launch, and still differs from its initial value.
+        blocking = {key: place for key, place in self._blocking.items() if key in variables.kept} | blocking
+        self._blocking = blocking
+        blocking = {key: place for key, place in blocking.items() if in_epoch or not key.is_inner}
+        for text, name in (item for _, each, _ in by_rank for item in each.items()):
+            self._notes.warn(f"a resume will be refused: {text}. {or_harmless([name], self._harmless)}")
+            self.problems[text] = name
+        record: dict[str, Any] = {"problems": self.problems} if self.problems else {}
+        if blocking:
+            record["blocking"] = [[*key, place] for key, place in blocking.items()]
+            record["blocking after the loop"] = sorted({key.name for _, _, each in by_rank for key in each})
+        return record
+
+    def _warn(self, names: list[str], blocking: dict[Key, str]) -> None:
+        blockers = [*dict.fromkeys(key.name for key in blocking)]
+        verdict = f"A resume will be refused, because {', '.join(blockers)} {CONSEQUENCE}. {remedy(blocking)}"
+        self._notes.warn(
+            f"the loop changes variables that are not saved, so a resume resets them: {', '.join(names)}. "
+            + (verdict if blocking else "They will not stop a resume; to keep them, use run.values. ")
+            + or_harmless(blockers or names, self._harmless)
+        )
