@@ -99,6 +99,13 @@ def test_a_setting_that_its_release_ignored_keeps_its_meaning(stored, present):
         assert {name: getattr(config, name) for name in stored} == stored | present
 
 
+@pytest.mark.parametrize(("rules", "momentum"), [("", 0), ("momentum=0.8", 0.8)])
+def test_diloco_with_topk_loses_only_its_default_momentum_and_says_so(rules, momentum):
+    settings = {"preset": "diloco", "codec": "topk", "rules": rules}
+    assert Config(**settings).waits.momentum == momentum
+    assert bool(corrections(settings | NEW, 3)) == (not momentum)
+
+
 def test_a_file_of_today_or_of_the_user_names_its_momentum():
     for text in (Config(optimizer="sgd", momentum=0.9).to_toml(), 'optimizer = "sgd"\nmomentum = 0.9'):
         assert config_file.parse(text)["momentum"] == 0.9

@@ -85,12 +85,13 @@ PRESETS = {
 }
 
 
-def rules_of(preset: str, changes: str = "") -> Rules:
+def rules_of(preset: str, changes: str = "", codec: str = "") -> Rules:
     """Return the synchronization settings of a named asynchronous-training preset, with optional overrides.
 
     Args:
         preset: Name of a preset in `PRESETS`.
         changes: Comma-separated overrides, such as "steps=50,quorum=0.5".
+        codec: The run's codec. topk delays a change by many merges, so the outer momentum is then 0 by default.
 
     Raises:
         ValueError: The preset or a rule name is unknown, or a value is invalid.
@@ -98,6 +99,8 @@ def rules_of(preset: str, changes: str = "") -> Rules:
     if preset not in PRESETS:
         raise ValueError(f"unknown preset {preset!r}; choose from {', '.join(PRESETS)}")
     given = dict(_parse_override(each) for each in changes.split(",") if each)
+    if codec.partition(":")[0] == "topk":
+        given.setdefault("momentum", 0.0)
     rules = replace(PRESETS[preset], **given)
     if problems := rules.problems():
         raise ValueError("; ".join(problems))

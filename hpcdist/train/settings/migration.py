@@ -104,11 +104,13 @@ def _synchronous_changes(stored: Mapping[str, Any], ranks: int) -> Iterator[str]
 def _preset_changes(stored: Mapping[str, Any]) -> Iterator[str]:
     from hpcdist.train.asynchrony.presets import rules_of
 
+    rules = rules_of(stored["preset"], stored.get("rules", ""))
+    if rules != rules_of(stored["preset"], stored.get("rules", ""), stored.get("codec", "")):
+        yield f"topk has no outer momentum, with which it can diverge; --rules momentum={rules.momentum:g} keeps it"
     if stored.get(OLD_ARITHMETIC, True):
         yield "the workers' buffers are merged, and a resumed run continues its order of samples"
     elif not stored.get(OLD_METHODS, True):
         return
-    rules = rules_of(stored["preset"], stored.get("rules", ""))
     if rules.divides_gradients and stored["optimizer"] != "adamw" and stored.get("weight_decay", Config.weight_decay):
         yield "each merge applies only its share of the weight decay"
     if rules.clients:
