@@ -188,11 +188,12 @@ def test_a_resume_refuses_the_arrays_of_an_unseeded_split(shared, caplog, seed, 
     def train(folder, tick, **options):
         rng = np.random.default_rng(seed if COMM.rank == COMM.size - 1 else 0)
         order, listed, shown = rng.permutation(200), rng.permutation(200).tolist(), rng.normal(size=(40, 3))
+        first = order[:100]
         weights, scratch = np.zeros(3), np.random.default_rng().random(3)
         run = Run(folder, weights=weights, may_differ=["weights"], **options)
         for _ in run.epochs(1) if has_epochs else [0]:
             for i, _ in run.enumerate(range(4)):
-                scratch[:] = order[i] * listed[i]
+                scratch[:] = first[i] * listed[i]
                 weights += scratch
                 print(shown[i])
                 tick(run)

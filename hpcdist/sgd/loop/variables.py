@@ -248,9 +248,13 @@ class Variables:
         question = loop.code, loop.line, frozenset(places), skips_loop
         if question not in self._verdicts:
             frames = {frame.f_code: variables_of(frame) for frame in _callers()}
-            has_arrays = _has_arrays(_found(frames.get(loop.code, {}), name), DEPTH)
+            variables = frames.get(loop.code, {})
+            value = _found(variables, name)
+            if _is_array(value):  # a summary has only one name for an array and its views
+                arrays = {other: each for other, each in variables.items() if _is_array(each)}
+                places = places | {(other,) for other, each in arrays.items() if _memory(each) == _memory(value)}
             is_saved = partial(_is_saved, ids=self._saved)
-            flow = Flow(frames, is_saved, loop.code, loop.line, places, has_arrays, skips_loop)
+            flow = Flow(frames, is_saved, loop.code, loop.line, places, _has_arrays(value, DEPTH), skips_loop)
             self._verdicts[question] = flow.matters()
         return self._verdicts[question]
 
