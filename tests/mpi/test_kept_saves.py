@@ -151,6 +151,15 @@ def test_renamed_checkpoint_is_named_as_the_cause(comm, folder):
         save(comm, folder, 4)
 
 
+def test_training_does_not_number_its_checkpoints_after_a_renamed_one(comm, folder):
+    settings = {"data": "digits", "out": str(folder), "resume": "auto"}
+    train(comm, settings | {"steps": 2})
+    if comm.rank == 0:
+        shutil.move(folder / "checkpoints/step-00000002", folder / "checkpoints/step-00000006")
+    with pytest.raises(AgreedError, match="was renamed, and holds step 2"):
+        train(comm, settings | {"steps": 4})
+
+
 @pytest.mark.mpi(min_size=2)
 def test_export_of_weights_that_differ_needs_a_rank(comm, folder, tmp_path):
     def export(*options):

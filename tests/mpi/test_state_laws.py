@@ -4,10 +4,9 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist import ArgumentError, Run, explicit
+from hpcdist import ArgumentError, Run
 from hpcdist.checkpoint import Store, committed, hdf5, inspect, read
 from hpcdist.checkpoint.tool import convert, export
-from hpcdist.util import notes
 
 pytest.importorskip("hypothesis")
 from support import state_laws as laws
@@ -95,15 +94,6 @@ def test_a_run_refuses_a_name_below_another_when_it_is_created(shared):
         Run(shared, w={"kernel": np.ones(2), "kernel/Adam": np.ones(2)})
 
 
-def test_explicit_warns_once_and_only_of_masked_values(comm, caplog):
-    notes.forget()
-    counts = []
-    for mask in (False, True, True):
-        explicit.allreduce(comm, np.ma.array(np.ones(4), mask=[mask, False, False, False]), "ring")
-        counts.append(caplog.text.count("has masked values"))
-    assert counts == [0, 1, 1]
-
-
 @pytest.mark.parametrize("compression", ["none", "gzip"])
 def test_byte_swapped_arrays_survive_partial_chunks_and_incremental_saves(shared, monkeypatch, compression):
     monkeypatch.setattr(hdf5, "CHUNK", 16)
@@ -131,10 +121,13 @@ def test_an_array_that_is_masked_on_one_rank_is_saved_as_on_rank_0(comm, shared,
 
 
 @pytest.mark.parametrize("other", [{}, {"epoch": 3}], ids=["flat", "nested"])
-def test_a_last_save_may_repeat_a_checkpoint_that_has_no_masks(comm, shared, caplog, other):
+def test_a_repeated_save_is_refused_if_it_would_lose_a_mask(comm, shared, other):
     with Store(comm, shared) as store:
         store.save(1, {"field": np.ones(2), **other})
     state = {"field": np.ma.array(np.zeros(2), mask=[True, False]), **other}
     with Store(comm, shared) as store:
-        store.save(store.restore_newest(state).step, state)
-    assert "no masks; not saved: field.__mask__" in caplog.text
+        step = store.restore_newest(state).step
+        with pytest.raises(ArgumentError, match="but not the mask of field; save them under a later step"):
+            store.save(step, state)
+        state["field"].mask = False
+        store.save(step, state)

@@ -28,7 +28,7 @@ from hpcdist.util.display import Advance
 
 SAFETENSORS = ".safetensors"
 PROGRAMS_OWN = "/"  # a pattern for all arrays but those that hpcdist adds
-INTERNAL = re.compile(r"(^|/)__(outline|step|rank-\d+)__(/|$)")
+INTERNAL = re.compile(r"(^|/)__(outline|step|variables|rank-\d+)__(/|$)")
 RESERVED = "__metadata__"  # the key of a safetensors header that is not an array
 
 
