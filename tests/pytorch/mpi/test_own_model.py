@@ -34,6 +34,29 @@ class Locked(nn.Sequential):
     def set_extra_state(self, state):
         raise AssertionError("nothing was stored")
 
+class Counting(nn.Sequential):
+    passes = 0
+
+    def forward(self, x):
+        self.passes += self.training
+        return super().forward(x)
+
+    def get_extra_state(self):
+        return self.passes
+
+    def set_extra_state(self, state):
+        self.passes = state
+
+class Spoiling(Counting):
+    def get_extra_state(self):
+        return self.passes if self.passes < 4 else object()
+
+def counting():
+    return Counting(nn.Flatten(), nn.Linear(36, 3))
+
+def spoiling():
+    return Spoiling(nn.Flatten(), nn.Linear(36, 3))
+
 def locked():
     return Locked(nn.Flatten(), nn.Linear(36, 3))
 
@@ -149,9 +172,17 @@ def test_lazy_module_is_refused(shared, own):
         train(shared, **own("lazy"))
 
 
-@pytest.mark.parametrize("reproducible", [False, True])
-def test_extra_state_that_cannot_be_saved_gives_one_warning(shared, own, reproducible):
-    for epochs in (1, 2):
-        train(shared, epochs=epochs, resume="auto", reproducible=reproducible, **own("locked"))
-    assert summary(shared)["resumed_from"] == 6
-    assert sum("_extra_state is neither saved" in note for note in summary(shared)["notes"]) == 1
+def test_extra_state_that_cannot_be_saved_is_refused_before_the_first_step(shared, own):
+    with pytest.raises(AgreedError, match="_extra_state: a value of type lock cannot be saved"):
+        train(shared, **own("locked"))
+    assert not [*shared.rglob("log.csv")]
+
+
+def test_extra_state_that_a_step_makes_unsavable_stops_the_run(shared, own):
+    with pytest.raises(AgreedError, match="_extra_state: a value of type object cannot be saved"):
+        train(shared, **own("spoiling"))
+
+
+def test_a_preset_refuses_extra_state_that_changes(shared, own):
+    with pytest.raises(AgreedError, match="_extra_state changes in training"):
+        train(shared, preset="local-sgd", **own("counting"))
