@@ -149,8 +149,9 @@ class Flow:
 
     def _assign(self, target: ast.expr, lost: Lost, scope: _Scope, value: ast.expr) -> None:
         if isinstance(target, ast.Tuple | ast.List):
+            items = getattr(value, "elts", [])
             for index, each in enumerate(target.elts):
-                item = value.elts[index] if len(getattr(value, "elts", ())) == len(target.elts) else value
+                item = items[index] if len(items) == len(target.elts) else value
                 self._assign(each, _below(lost, (str(index),)), scope, item)
             return
         if scope.tests:
@@ -211,7 +212,7 @@ class Flow:
         callee = _object(_place(node.func), scope)
         function = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
         with suppress(ValueError):
-            function = inspect.unwrap(function)  # type: ignore[arg-type]
+            function = inspect.unwrap(function)
         code = getattr(function, "__code__", None)
         if code and _statements_of(code) and code not in self._calls and len(self._calls) < DEPTH:
             receiver = [owner] if owner and code.co_varnames[:1] == ("self",) else []
@@ -332,9 +333,8 @@ def _statements_of(code: CodeType) -> list[ast.stmt]:
     tree = _parsed("".join(linecache.getlines(code.co_filename)))
     if code.co_name == "<module>":
         return tree.body
-    for node in ast.walk(tree):
-        is_named = isinstance(node, ast.FunctionDef) and node.name == code.co_name
-        if is_named and min(each.lineno for each in (node, *node.decorator_list)) == code.co_firstlineno:
+    for node in (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef) and each.name == code.co_name):
+        if (node.decorator_list[0].lineno if node.decorator_list else node.lineno) == code.co_firstlineno:
             return node.body
     return []
 

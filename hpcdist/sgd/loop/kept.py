@@ -6,8 +6,12 @@ the epoch began, for a line above the outer loop, and as it is at the save, for 
 
 from __future__ import annotations
 
+import linecache
 import random
+import re
 from collections.abc import Iterable, Mapping
+from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +19,8 @@ import numpy as np
 from hpcdist.checkpoint.state_dicts import Flattened
 from hpcdist.checkpoint.store import check_dtypes
 from hpcdist.sgd.loop.seeds import is_generator
+
+LOOP_CALL = re.compile(r"([\w.]+)\.(epochs|enumerate)\(")
 
 
 class Key(NamedTuple):
@@ -30,6 +36,7 @@ class Key(NamedTuple):
 
 def state_of(value: Any) -> dict[str, Any]:
     """Return what a checkpoint keeps of a variable, which is nothing if it cannot hold that."""
+    owner = type(value).__name__ if _has_state(value) else ""
     if isinstance(value, np.random.Generator):
         value = value.bit_generator.state
     elif is_generator(value):
@@ -40,11 +47,18 @@ def state_of(value: Any) -> dict[str, Any]:
         check_dtypes(Flattened({"value": [value]}, 0).arrays)
     except (TypeError, ValueError):
         return {}
-    return {"value": value}
+    return {"value": value, "state of": owner}
 
 
-def with_state(initial: Any, stored: Any) -> Any:
+def _has_state(value: Any) -> bool:
+    return is_generator(value) or hasattr(value, "load_state_dict")
+
+
+def with_state(name: str, initial: Any, state: Mapping[str, Any]) -> Any:
     """Return the variable whose `state_of` was stored. A container or an array is filled, for its other holders."""
+    stored = state["value"]
+    if bool(state["state of"]) != _has_state(initial):
+        raise ValueError(f"{name} was a {state['state of'] or type(stored).__name__}; create one before this line")
     if isinstance(initial, np.random.Generator):
         initial.bit_generator.state = stored
     elif isinstance(initial, random.Random):
@@ -70,13 +84,20 @@ def _is_own_like(array: np.ndarray, other: Any) -> bool:
     return is_alike and array.flags.owndata and array.flags.writeable
 
 
+def place_of(code: CodeType, line: int) -> str:
+    """Return the line of a loop as messages name it, with its call of the run, which an edit does not move."""
+    call = LOOP_CALL.search(linecache.getline(code.co_filename, line))
+    return f"line {line} of {Path(code.co_filename).name}" + (f", which has {call[0]})" if call else "")
+
+
 def remedy(places: Mapping[Key, str], unsaveable: Iterable[Key] = ()) -> str:
     """Return the lines to paste for these variables, given the place of each one's loop."""
     lines: dict[str, list[str]] = {}
     missing = [key.name for key in unsaveable]
-    for key, place in places.items():
+    for key, place in sorted(places.items(), key=lambda item: not item[0].is_inner):  # a paste moves later lines
         if key.name not in missing:
-            lines.setdefault(place, []).append(f'{key.name} = run.restored("{key.name}", {key.name})')
+            run = call[1] if (call := LOOP_CALL.search(place)) else "run"
+            lines.setdefault(place, []).append(f'{key.name} = {run}.restored("{key.name}", {key.name})')
     advice = [f"Paste this directly above {place}:\n    {'; '.join(each)}\n" for place, each in lines.items()]
     if missing:
         advice.append(f"A checkpoint cannot hold {', '.join(missing)}; keep plain values in run.values instead.\n")

@@ -9,10 +9,10 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.checkpoint.nested import items_of
-from hpcdist.sgd.loop.kept import Key, remedy, with_state
+from hpcdist.sgd.loop.kept import Key, place_of, remedy, with_state
 from hpcdist.sgd.loop.notes import Notes, Problems, or_harmless
 from hpcdist.sgd.loop.parts import Part
-from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, place_of, reassigned
+from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
 
@@ -60,7 +60,7 @@ class Losses:
         self._variables.kept.add(key)
         if (stored := self._stored.get(str(key))) != {}:  # which stands for a value that could not be saved
             self._asked.add(key)
-        return with_state(initial, stored["value"]) if stored else initial
+        return with_state(name, initial, stored) if stored else initial
 
     def move_into(self, values: dict[str, Any]) -> None:
         """Give each new entry of `Run.values` the value of the variable that it replaces. This does not communicate."""

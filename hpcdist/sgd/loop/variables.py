@@ -31,7 +31,7 @@ import xxhash
 
 from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place
-from hpcdist.sgd.loop.kept import Key, state_of
+from hpcdist.sgd.loop.kept import Key, place_of, state_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
 from hpcdist.sgd.optimizer import OWNERS
@@ -210,7 +210,7 @@ class Variables:
     @diagnostic("the variables", bool)
     def has_value(self, key: Key, stored: Mapping[str, Any] | None) -> bool:
         """Return whether a number or a NumPy array is as it was stored, because the script has restored it itself."""
-        pair = (stored or {}).get("value"), self._state(key).get("value")
+        pair: tuple[Any, Any] = (stored or {}).get("value"), self._state(key).get("value")
         return all(isinstance(each, Number | np.ndarray) for each in pair) and np.array_equal(*pair)
 
     def _state(self, key: Key) -> dict[str, Any]:
@@ -385,11 +385,6 @@ def reassigned(code: CodeType, holders: Mapping[str, int]) -> list[str]:
     """Return those `holders` in the function `code` that now refer to another object."""
     variables = _running(code)
     return [name for name, held in holders.items() if name in variables and id(variables[name]) != held]
-
-
-def place_of(code: CodeType, line: int) -> str:
-    """Return a line of the program as messages name it."""
-    return f"line {line} of {Path(code.co_filename).name}"
 
 
 def _running(code: CodeType) -> dict[str, Any]:

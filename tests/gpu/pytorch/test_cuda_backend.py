@@ -275,7 +275,7 @@ def test_a_run_restores_large_tensors_that_all_ranks_share_or_that_differ(tmp_pa
             "shared": torch.zeros(300, 100, device="cuda"),
             "own": torch.full((100, 300), RANK, device="cuda", dtype=torch.float32).T,
         }
-        run = hpcdist.Run(folder, state=state)
+        run = hpcdist.Run(folder, state=state, may_differ=["state"])
         for step, _ in run.enumerate(range(7)):
             for tensor in state.values():
                 tensor[step].add_(step)

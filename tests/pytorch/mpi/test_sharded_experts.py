@@ -88,11 +88,11 @@ def test_a_run_resumes_on_half_of_the_ranks_and_back_and_exports_the_plain_model
 
 
 @pytest.mark.mpi(min_size=2)
-def test_only_pytorchs_clipping_gets_a_warning(shared_folder, caplog):
+def test_only_pytorchs_clipping_is_refused(shared_folder, caplog):
     train(COMM, None, shared_folder / "right", 1)
     assert "warning" not in caplog.text
-    train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, comm: nn.utils.clip_grad_norm_(weights, most))
-    assert ("have drifted apart" in caplog.text) == (RANK == 0)
+    with pytest.raises(hpcdist.ArgumentError, match="have drifted apart"):
+        train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, _: nn.utils.clip_grad_norm_(weights, most))
 
 
 @pytest.mark.mpi(min_size=2)
