@@ -43,13 +43,3 @@ def refusal_of_shadowed(algorithm: object) -> str | None:
         "the algorithm shadowed leaves the last rank out of each sum. Use another, such as ring, or "
         "`hpcdist train --shadow`, which gives the last rank no samples"
     )
-
-
-def shadow_warnings(algorithm: object, replicas: int) -> list[str]:
-    """Return the warning for training with `algorithm`, a name or a schedule, if it is this one."""
-    if replicas == 1 or str(getattr(algorithm, "name", algorithm)).partition(":")[0] != "shadowed":
-        return []
-    return [
-        "warning: the algorithm shadowed leaves the last rank out of each sum, so that rank's samples are dropped. "
-        "Use another, such as ring, or `hpcdist train --shadow`, which gives the last rank no samples"
-    ]

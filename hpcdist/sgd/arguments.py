@@ -12,7 +12,6 @@ from typing import Annotated, Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.algorithms.shadowed import shadow_warnings
 from hpcdist.algorithms.table import canonical_name, refusal_of
 from hpcdist.algorithms.uses import Use
 from hpcdist.checkpoint.nested import is_tensor
@@ -95,7 +94,6 @@ def setting_warnings(
     momentum = given["betas"][0] if "betas" in given else given.get("momentum")
     yield from momentum_warnings(settings.optimizer, momentum, settings.schedule, settings.codec)
     yield from layer_warnings(settings.optimizer, settings.weight_decay > 0, layers)
-    yield from shadow_warnings(settings.algorithm, ranks)
     steps = None if sampler is None else total_steps(sampler)
     if steps is not None and settings.warmup >= steps:
         yield f"warning: the warm-up of {settings.warmup} steps covers the whole run of {steps}"
