@@ -32,6 +32,7 @@ X = torch.randn(120, 4)
 BAD = int(Sampler(120, 5).indices(72, 24)[0])  # in step 4
 FAULT = ""
 FROZEN = 0
+COUNTS = True  # a preset refuses extra state that changes
 
 class Samples:
     classes = 2
@@ -58,7 +59,7 @@ class First(nn.Linear):
 
     def forward(self, x):
         y = super().forward(x)
-        self.passes += self.training
+        self.passes += self.training and COUNTS
         if (x[:, 0] == 7).any():
             self.is_marked = True
             if FAULT == ("forward" if self.training else "test forward"):
@@ -155,7 +156,7 @@ def test_a_resume_after_the_fix_has_the_bits_of_an_uninterrupted_run(shared, mod
 @pytest.mark.parametrize("fault", ["nan", "forward", "gradient", "test nan"])
 def test_a_failed_step_of_a_worker_does_not_reach_the_servers(shared, fault):
     settings, code = prepare(shared, PRESET | {"rules": "steps=1"})
-    code["FAULT"] = fault
+    code.update(FAULT=fault, COUNTS=False)
     with pytest.raises(AgreedError, match=rf"{SAID[fault.split()[-1]]}.* {code['BAD']}\b.*is saved"):
         train(shared / "run", **settings)
     assert all(np.isfinite(values).all() for values in checkpoint.read(newest(shared / "run")).values())
@@ -233,6 +234,8 @@ def test_each_warning_of_any_rank_is_noted_once(shared, monkeypatch, mode):
             model.warnings = [*model.warnings, "warning: all", f"warning: {COMM.rank}"]
 
     monkeypatch.setattr(TorchModel, "begin", warn)
-    train(shared / "run", **prepare(shared, mode)[0])
+    settings, code = prepare(shared, mode)
+    code["COUNTS"] = mode is not PRESET
+    train(shared / "run", **settings)
     notes = summary(shared / "run")["notes"]
     assert notes.count("warning: all") == notes.count(f"warning: {COMM.size - 1}") == 1

@@ -208,11 +208,10 @@ def test_an_unusable_module_is_refused_before_the_first_step(shared, own):
     assert not (shared / "out").exists()
 
 
-def test_extra_state_that_cannot_be_saved_gets_one_warning(shared, own):
-    output = " ".join(said(shared, drop_last=True, **own("Opaque")).split())
-    assert output.count("cannot be saved as extra state") == 1
-    COMM.Barrier()
-    assert checkpoint.newest(shared / "checkpoints")[0].step > 0
+def test_extra_state_that_cannot_be_saved_is_refused(shared, own):
+    with pytest.raises(AgreedError, match="cannot be saved as extra state"):
+        train(shared / "out", drop_last=True, **own("Opaque"))
+    assert not (shared / "out").exists()
 
 
 @pytest.mark.mpi(min_size=2)

@@ -62,7 +62,7 @@ def draw(seed, device="cpu"):
             Config(**settings)
         except ConfigError:
             continue
-        if settings.get("preset"):  # there, a warning says that the workers' extra state is not saved
+        if settings.get("preset"):  # it refuses extra state that changes
             task = replace(task, traits=tuple(each for each in task.traits if each != "extra_state"))
         return Case(task, ranks, rng.randint(1, MOST_RANKS), rng.random(), settings)
 
