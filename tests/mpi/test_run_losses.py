@@ -72,6 +72,7 @@ BLOCKING = {
     "patience": {"before": "x = Patience()", "below": "x(score)\nif x.is_over: break"},
     "after the loop": {"before": "x = w * 0", "step": "x = 0.9 * x + 0.1 * w", "after": "np.save(file, x)"},
     "entry": {"before": "x = {'rate': 1.0}", "step": "x['rate'] *= 0.9; change = 2 * x['rate']; w += change"},
+    "values": {"before": "x = 0.0", "step": "x += w[0]; run.values.total = x", "after": "w += run.values.total"},
     "set above": {"before": "x = 1.0", "above": "x *= 0.5", "step": "w += x"},
     "read above": {"before": "x = 0", "above": "rate = 1 / (1 + x)", "step": "x += 2; w += rate"},
     "sum of an epoch": {"above": "x = Meter()", "step": "x.update(w[0])", "below": "w -= x.mean()"},

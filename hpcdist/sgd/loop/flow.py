@@ -18,8 +18,6 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from hpcdist.sgd.loop.run import Run
-
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{Path(__file__).parents[2]}/")
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
 WRITERS = {"save", "savez", "savez_compressed", "save_file", "save_pretrained", "dump", "copyfile", "copy2", "tofile"}
@@ -293,9 +291,8 @@ def _object(place: Place, scope: _Scope) -> Any:
     """Return the present object at `place`, or None. This runs none of the program's code."""
     value = scope.objects.get(place[0]) if place else None
     for key in place[1:]:
-        if key == "values" and isinstance(value, Run):
-            value = value.values
-            continue
+        if isinstance(inspect.getattr_static(value, key, None), property):  # such as `run.values`
+            key = f"_{key}"
         value = dict.get(value, key) if isinstance(value, dict) else inspect.getattr_static(value, key, None)
     return value
 

@@ -96,8 +96,9 @@ class Variables:
         self._harmless = harmless
         self._loops: list[Loop] = []
         self._inner_loops = 0
-        self._moving: set[str] = set()  # variables that an inner loop has changed
+        self._moving: set[str] = set()  # variables that an inner loop has changed, and that matter
         self._above: set[str] | None = None  # the names in the code above the inner loop, once that has run
+        self._watched: set[str] = set()  # those of them that each epoch compares
         self._at_epoch: dict[Key, dict[str, Any]] = {}  # of the kept ones among them
         self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
         self._saved: set[int] = set()  # what the parts could reach at the latest look
@@ -130,14 +131,21 @@ class Variables:
     def end_inner_loop(self) -> None:
         """Note which variables the later inner loops must still watch."""
         if self._inner_loops in (1, INNER_LOOPS) and self._loops and self._loops[-1].is_inner:
-            self._moving |= {_root(name) for name in self._changed(self._loops[-1], [])}
+            loop = self._loops[-1]
+            changed = self._changed(loop, [])
+            self._moving |= {_root(name) for name, places in changed.items() if self._blocks(loop, name, places)}
 
     @diagnostic("the variables", lambda: None)
     def begin_epoch(self) -> None:
         """Stop watching the inner loop, and copy the kept variables that the code above it may change."""
         self._loops = [loop for loop in self._loops if not loop.is_inner]
-        if self._above and self._loops:
-            for name, places in self._changed(self._loops[0], [], self._above).items():
+        if self._above and self._inner_loops <= INNER_LOOPS:  # later on, only a rare assignment can still be new
+            is_last = self._inner_loops == INNER_LOOPS
+            self._watched = (
+                self._above & {*map(_root, self._assigned_numbers(self._loops[0]))} if is_last else self._above
+            )
+        if self._watched and self._loops:
+            for name, places in self._changed(self._loops[0], [], self._watched).items():
                 if self._blocks(self._loops[0], name, places):
                     self.kept.add(Key(self._loops[0].code.co_name, name, False))
         used = [key for key in self.kept if not key.is_inner and self._is_used_above(key.name)]

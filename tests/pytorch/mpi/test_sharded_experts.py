@@ -92,7 +92,9 @@ def test_only_pytorchs_clipping_is_refused(shared_folder, caplog):
     train(COMM, None, shared_folder / "right", 1)
     assert "warning" not in caplog.text
     with pytest.raises(hpcdist.ArgumentError, match="have drifted apart"):
-        train(COMM, None, shared_folder / "wrong", 1, lambda weights, most, _: nn.utils.clip_grad_norm_(weights, most))
+        train(
+            COMM, None, shared_folder / "wrong", 1, lambda weights, most, comm: nn.utils.clip_grad_norm_(weights, most)
+        )
 
 
 @pytest.mark.mpi(min_size=2)
