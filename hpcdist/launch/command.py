@@ -92,9 +92,9 @@ def run(
     cores = len(os.sched_getaffinity(0))
     root = os.geteuid() == 0
     command = tuple(torch_variables.with_rank(command))
-    if not dry_run and (
-        standard_input.is_redirected_here() if stdin is None else stdin and standard_input.can_reopen()
-    ):
+    if not dry_run and stdin is None:
+        command = tuple(standard_input.with_default_input(command))
+    elif not dry_run and stdin and standard_input.can_reopen():
         command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
     argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
     variables |= for_gpus | torch_variables.for_one_machine(ranks)

@@ -7,17 +7,20 @@ end of the input, so a rank that reads to the end hangs. Rank 0 therefore opens 
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import stat
 from collections.abc import Sequence
 
-import click
-
 from hpcdist.util.launcher_variables import RANK_IN_SHELL
+
+logger = logging.getLogger(__name__)
 
 STDIN = "/proc/self/fd/0"
 REDIRECT_RANK_0 = f'if [ "{RANK_IN_SHELL}" = 0 ]; then exec < "$0"; fi; exec "$@"'
+# The input is open only for writing, as under nohup, so that a read fails instead of finding no data.
+UNREADABLE_ON_RANK_0 = f'if [ "{RANK_IN_SHELL}" = 0 ]; then exec 0> /dev/null; fi; exec "$@"'
 
 
 def can_reopen() -> bool:
@@ -29,26 +32,27 @@ def can_reopen() -> bool:
     return os.readlink(STDIN).startswith("pipe:")
 
 
-def is_redirected_here() -> bool:
-    """Return whether standard input was redirected for `hpcdist run` itself, not for a shell loop around it.
+def with_default_input(command: Sequence[str]) -> Sequence[str]:
+    """Return `command`, wrapped so that rank 0 reads the standard input if that was redirected for `hpcdist run`.
 
-    Input is taken to belong to a loop if it is a partly read file, or a pipe that the parent process shares.
-
-    Raises:
-        click.UsageError: If a shared pipe has data waiting, because a wrapper such as `timeout` also shares its pipe.
+    A partly read file belongs to a shell loop around it. A pipe that the parent process shares may belong to a loop or
+    to a wrapper such as `timeout`. It is left alone, and a program that reads its input fails.
     """
     if not can_reopen():
-        return False
+        return command
     if stat.S_ISREG(os.fstat(0).st_mode) or not _parent_may_share():
-        return True
+        return reading_on_rank_0(command)
     poller = select.poll()
     poller.register(0, select.POLLIN)
-    if any(events & select.POLLIN for _, events in poller.poll(0)):
-        raise click.UsageError(
-            "the standard input is a pipe with data that the calling process may be reading too. Give --stdin to pass "
-            "it to rank 0, or --no-stdin to leave it to the caller, as in a `while read` loop"
+    events = dict(poller.poll(0)).get(0, 0)
+    if events == select.POLLHUP:  # it has ended, and is empty
+        return command
+    if events:
+        logger.warning(
+            "hpcdist run: the standard input is a pipe that the calling process may be reading too, so the program "
+            "fails if it reads its input; give --stdin to pass the pipe to rank 0, or --no-stdin for an empty input"
         )
-    return False
+    return ["/bin/sh", "-c", UNREADABLE_ON_RANK_0, "sh", *command]
 
 
 def reading_on_rank_0(command: Sequence[str]) -> list[str]:
