@@ -16,7 +16,7 @@ from weakref import WeakSet
 import numpy as np
 
 from hpcdist.collectives.library import thread_for_mpi
-from hpcdist.device.accelerator import Accelerator, Event, use_in_background, use_rank_gpu
+from hpcdist.device.accelerator import Accelerator, Event, use_rank_gpu
 from hpcdist.functions.sleeping import SLEEPER, SleepingComm, complete
 from hpcdist.kernels.float_mode import in_present_mode
 from hpcdist.mpi.comm_cache import CommCache
@@ -90,7 +90,7 @@ class ExplicitThread:
             with ExitStack() as stack:
                 stack.enter_context(np.errstate(all="ignore"))  # as in a step, which skips an overflow
                 if self.device and self._stream and input_ready:
-                    use_in_background(self.device)
+                    use_rank_gpu(self.device.number)
                     stack.enter_context(self._stream.made_current())
                     self._wait_for(input_ready)
                 else:

@@ -199,11 +199,6 @@ def gpu_of_program() -> int | None:
     return max(driver.gpus_in_use(), default=None)  # an accidental context is on GPU 0
 
 
-def use_in_background(accelerator: Accelerator) -> None:
-    """Like `use`, for a thread of hpcdist, whose polls must not disturb the program's stream captures."""
-    use_rank_gpu(accelerator.number)
-
-
 def idle(accelerator: Accelerator, count: int, dtype: DTypeLike) -> DeviceArray:
     """Allocate a 1-D device array that any stream, or MPI, may write immediately.
 

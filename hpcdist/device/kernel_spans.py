@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import cache, partial
 
-from hpcdist.device.accelerator import Accelerator, use_in_background
+from hpcdist.device.accelerator import Accelerator, use_rank_gpu
 from hpcdist.util.backoff import SHORTEST_INTERVAL
 from hpcdist.util.call_thread import CallThread
 from hpcdist.util.recorder import INPUT_KERNELS, KERNELS, RECORDER, Kind
@@ -26,7 +26,7 @@ def record_kernels(device: Accelerator, name: str = KERNELS) -> None:
     """Record a span that ends with the work on the current stream, unless that is idle or cannot tell."""
     stream = device.current()
     if not getattr(stream, "is_idle", lambda: True)():
-        record_until(name, stream.record().done, partial(use_in_background, device))
+        record_until(name, stream.record().done, partial(use_rank_gpu, device.number))
 
 
 def record_until(name: str, is_done: Callable[[], bool], select_gpu: Callable[[], object]) -> None:

@@ -115,6 +115,11 @@ def hook_marks(codec: str, is_marked: bool) -> dict[str, bool]:
     return {HOOK_MARK: True} if is_marked and methods.family_of(codec) in CORRECTED else {}
 
 
+def without_idle_argument(stored: str) -> str:
+    """Return today's name for a stored one. Up to 0.11.0, onebit accepted an argument, and ignored it."""
+    return methods.ONE_BIT if methods.family_of(str(stored)) == methods.ONE_BIT else stored
+
+
 def current_hook_state(stored: Mapping[str, Any], codec: str, reducer: Reducer) -> Migrated:
     """Return a hook's state of any release in today's structure. This does not communicate.
 

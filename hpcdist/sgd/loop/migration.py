@@ -20,6 +20,11 @@ def can_compare(own: Mapping[str, Any], batch: Any) -> bool:
     return own[SAMPLES_OBJECTS] or not _has_objects(batch)
 
 
+def may_repeat_first_order(mark: Mapping[str, Any]) -> bool:
+    """Return whether a `DistributedSampler` may have had the order of epoch 0, as without `set_epoch` up to 0.11.0."""
+    return mark.get("epoch") == 0
+
+
 def _has_objects(value: Any) -> bool:
     if (items := items_of(value)) is not None:
         return any(map(_has_objects, items.values()))

@@ -21,6 +21,7 @@ from torch.utils import data
 
 from hpcdist.errors import ArgumentError
 from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, Drawn, Epoch, Sampled, Source, fingerprint
+from hpcdist.sgd.loop.migration import may_repeat_first_order
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.seeds import is_generator, seeded
 from hpcdist.sgd.sampler import DistributedSampler
@@ -290,7 +291,7 @@ class _DistributedOrder(Source):
         if mark.get("epoch", self._sampler.epoch) != self._sampler.epoch:  # the loop sets it at the end of an epoch
             self._sampler.set_epoch(mark["epoch"])
             self._shuffle()
-        if mark.get("order") != self._mark["order"] and mark.get("epoch") == 0:  # as stored up to 0.11.0
+        if mark.get("order") != self._mark["order"] and may_repeat_first_order(mark):
             self._shuffle(follows_run=False)
         if mark.get("batch", self._global_batch) != self._global_batch:
             self.index = len(self._loader) - self.remaining()

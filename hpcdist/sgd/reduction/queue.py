@@ -23,7 +23,7 @@ from hpcdist.collectives.executor.progress_thread import (
     PendingRun,
     resolve_progress_mode,
 )
-from hpcdist.device.accelerator import Event, use_in_background
+from hpcdist.device.accelerator import Event, use_rank_gpu
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff, Pace
@@ -220,7 +220,7 @@ class BucketQueue:
             return False
         try:
             if self._device:
-                use_in_background(self._device)
+                use_rank_gpu(self._device.number)
             self._poll(in_background=True)
         except BaseException as error:
             self._error = error

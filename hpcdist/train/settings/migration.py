@@ -7,7 +7,7 @@ from typing import Any
 
 from hpcdist.device.paths import PEER
 from hpcdist.optim.policy import ONE_CYCLE
-from hpcdist.sgd.reduction.methods import family_of, without_idle_argument
+from hpcdist.sgd.reduction.methods import family_of
 from hpcdist.train.settings.config import AUTO, NONE, Config
 
 # With these, a run had the methods of 0.6.0 or of 0.9.0. So had a run that lacks them, unless it is marked as newer.
@@ -33,8 +33,8 @@ def ignored_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     was_ignored = stored.get("policy") == ONE_CYCLE or (stored.get("optimizer") == "sgd" and momentum != 0)
     if was_ignored and isinstance(momentum, int | float) and momentum >= 0:
         settings["momentum"] = Config.momentum
-    if (codec := without_idle_argument(stored.get("codec", ""))) != stored.get("codec", ""):
-        settings["codec"] = codec
+    if str(stored.get("codec")).startswith("onebit:"):
+        settings["codec"] = "onebit"
     return settings
 
 
