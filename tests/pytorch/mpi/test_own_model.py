@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from mpi4py import MPI
 from safetensors.torch import load_file
 from support.train_folders import cache, shared
-from support.training import alone, close, losses, own_code, summary, train
+from support.training import alone, close, losses, own_code, train
 from torch.nn import functional
 
 from hpcdist.cli.main import main
