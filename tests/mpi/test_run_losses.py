@@ -9,6 +9,7 @@ from support.run_cases import finished, stopped
 from support.train_folders import shared
 
 from hpcdist import ArgumentError
+from hpcdist.sgd.loop.losses import Losses
 
 __all__ = ["shared"]
 
@@ -71,6 +72,11 @@ BLOCKING = {
     "best epoch": {"before": "x = 0", "below": "if epoch - x > 1: break\nif score > 0.85: x = epoch"},
     "patience": {"before": "x = Patience()", "below": "x(score)\nif x.is_over: break"},
     "after the loop": {"before": "x = w * 0", "step": "x = 0.9 * x + 0.1 * w", "after": "np.save(file, x)"},
+    "first assigned": {
+        "before": "x = 0",
+        "below": "if score > x: x = score; best = w.copy()",
+        "after": "np.save(file, best)",
+    },
     "entry": {"before": "x = {'rate': 1.0}", "step": "x['rate'] *= 0.9; change = 2 * x['rate']; w += change"},
     "values": {"before": "x = 0.0", "step": "x += w[0]; run.values.total = x", "after": "w += run.values.total"},
     "set above": {"before": "x = 1.0", "above": "x *= 0.5", "step": "w += x"},
@@ -182,6 +188,39 @@ def test_a_variable_may_move_into_the_values_or_be_listed_as_harmless(shared, tm
     assert finished(program(moved, tmp_path), shared / "moved") == expected
     listed = source.replace("w=w)", "w=w, harmless=['x'])")
     assert finished(program(listed, tmp_path), shared / "listed")[0] == expected[0]
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_after_one_of_two_lines_a_refusal_asks_only_for_the_other(shared, tmp_path, first):
+    source = script(**BLOCKING["generator"])
+    stopped(program(source, tmp_path), shared / "stopped", 10, COMM)
+    for expected in (2, 1):
+        with pytest.raises(ArgumentError, match="To let a resume reset x instead") as refusal:
+            finished(program(source, tmp_path), shared / "stopped")
+        lines = re.findall(r"above line .*\n.*", str(refusal.value))
+        assert len(lines) == expected
+        source = pasted(source, lines[first % expected])
+    train = program(source, tmp_path)
+    assert finished(train, shared / "stopped") == finished(train, shared / "whole")
+
+
+def test_a_later_variable_does_not_repeat_the_line_to_paste(shared, tmp_path, caplog):
+    source = script(before="x = 0; log = []", step="x += 2; w += x", below="log.append(score)")
+    finished(program(source.replace("w=w)", "w=w, save_every=1)"), tmp_path), shared / "whole")
+    warnings = COMM.bcast(caplog.text)
+    assert warnings.count("will be refused") == warnings.count("resets them: log. They will not stop") == 1
+
+
+def test_a_checkpoint_without_verdicts_warns_of_what_starts_anew(shared, tmp_path, caplog, monkeypatch):
+    source = script(**BLOCKING["best score"])
+    record = Losses.record
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Losses, "record", lambda *arguments: record(*arguments) and {})
+        earlier_release.setattr("hpcdist.sgd.loop.variables.Variables.kept_values", lambda *_: {})
+        stopped(program(source, tmp_path), shared / "stopped", 10, COMM)
+    finished(program(source.replace("w=w)", "w=w); x = run.restored('x', x)"), tmp_path), shared / "stopped")
+    warnings = COMM.bcast(caplog.text)
+    assert warnings.count("so they start anew: x") == warnings.count("had changed x, but its checkpoint lacks it") == 1
 
 
 def test_a_counter_that_the_script_restores_itself_stops_nothing(shared, tmp_path):

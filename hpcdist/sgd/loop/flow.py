@@ -2,6 +2,7 @@
 
 The value matters if it reaches a part or a written model, or a branch that does more than log. The program's own
 functions are entered. Any other call passes its arguments on to its result, unless its name is listed here.
+Under a condition that depends on the value, a call that takes weights and returns nothing is taken to write them.
 """
 
 from __future__ import annotations
@@ -9,18 +10,31 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import re
 import sysconfig
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from numbers import Number
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from hpcdist.checkpoint.nested import is_tensor
+
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{Path(__file__).parents[2]}/")
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
-WRITERS = {"save", "savez", "savez_compressed", "save_file", "save_pretrained", "dump", "copyfile", "copy2", "tofile"}
+WRITERS = re.compile(r"save(z.*|_(?!im|fig).*)?|dumps?|export|to(file|bytes)|write_bytes|create_dataset|log_model")
+READERS = re.compile(r"load(?!s$).*|read.*|from(file|_pretrained)|restore|File")
+# A call that moves or deletes a file, as "module.name(number of arguments)".
+MOVERS = re.compile(r"(os|posix|shutil|subprocess)\.(?!m.*dir|f).*|.*\.(unlink|\w+link_to)\(.*|.*\.re(name|place)\(1\)")
+LOGGING = re.compile(
+    r"print|(?<![a-z])(log|ax|fig)|info|debug|warn|bar|tqdm|progress|postfix|pl.?t|show|image|scalar|histogram|metric"
+    r"|writerow|reduce|gather|report|track",
+    re.IGNORECASE,
+)
+SCALARS = {"item", "float", "int", "len", "str", "format"}
 ADDING = {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
 OVERWRITING = {"clear", "fill", "fill_", "zero_", "copy_", "set", "normal_", "uniform_", "seed", "manual_seed"}
 OUTPUTS = {"copyto": 0, "Recv": 0, "Allreduce": 1, "Reduce": 1, "Allgather": 1, "Gather": 1, "Scatter": 1}  # positions
@@ -45,6 +59,8 @@ class _Scope:
     tests: list[ast.expr] = field(default_factory=list)  # the enclosing conditions that depend on the lost value
     keys: set[str] = field(default_factory=set)  # targets of loops that are complete within a step
     members: set[str] = field(default_factory=set)  # targets of loops over a part
+    derived: set[str] = field(default_factory=set)  # variables that the loop has computed from a part
+    assigned_if: dict[frozenset[str], Lost] = field(default_factory=dict)  # by the terms of a condition
     may_have_returned: bool = False
 
 
@@ -60,6 +76,8 @@ class Flow:
         places: Where the value is.
         has_arrays: Whether it could be a model. Writing a list of numbers is logging.
         skips_loop: Whether the run has ended, so that only the code after the loop counts.
+        reads: If `places` are variables that do not exist yet, this collects those that may be read while unassigned.
+        companions: The names that a branch on the value assigns together with it.
     """
 
     frames: Mapping[CodeType, Mapping[str, Any]]
@@ -69,6 +87,8 @@ class Flow:
     places: Lost
     has_arrays: bool
     skips_loop: bool = False
+    reads: set[str] | None = None
+    companions: set[str] = field(default_factory=set)
 
     def matters(self) -> bool:
         """Return whether the value can change a result. Without the source, it cannot be shown to."""
@@ -107,10 +127,21 @@ class Flow:
                 scope.may_have_returned |= bool(scope.tests)
             case ast.Break() | ast.Continue() if scope.tests:
                 raise _Reached
+            case ast.Raise() if self.reads is not None:
+                scope.lost = set()
             case ast.If(test, body, orelse):
                 tests = [test] if self._value(test, scope) else []
                 before = set(scope.lost)
+                for names in map(_assigned_by, (body, orelse) if tests else ()):
+                    own = names & {place[-1] for place in self.places}
+                    self.companions |= names - own if own else set()
+                terms = frozenset(ast.unparse(test).split(" and ")) if self.reads is not None else None
+                scope.lost.difference_update(
+                    *(each for key, each in scope.assigned_if.items() if key <= (terms or key))
+                )
                 self._branch(body, tests, scope)
+                if terms:
+                    scope.assigned_if[terms] = before - scope.lost
                 before, scope.lost = scope.lost, before
                 self._branch(orelse, tests, scope)
                 scope.lost |= before
@@ -121,6 +152,7 @@ class Flow:
                 if not any(place[1:] and place[-1] in ("epochs", "enumerate") for place in sources):
                     scope.keys |= names
                     scope.members |= names if any(self._is_in_part(place, scope) for place in sources) else set()
+                    self._derive(target, items, scope)
                 for _ in range(PASSES):
                     self._set(target, lost, scope)
                     self._branch(body, [items] if lost else [], scope)
@@ -128,7 +160,9 @@ class Flow:
             case ast.While(test, body):
                 for _ in range(PASSES):
                     self._branch(body, [test] if self._value(test, scope) else [], scope)
-            case ast.With(_, body):
+            case ast.With(items, body):
+                for item in items:
+                    self._set(item.optional_vars or ast.Constant(None), self._value(item.context_expr, scope), scope)
                 self._block(body, scope)
             case ast.Try(body, _, orelse, finalbody):
                 self._block([*body, *orelse, *finalbody], scope)
@@ -152,8 +186,14 @@ class Flow:
                 item = items[index] if len(items) == len(target.elts) else value
                 self._assign(each, _below(lost, (str(index),)), scope, item)
             return
+        self._derive(target, value, scope)
         if scope.tests:
-            if any(_is_record(test, target, value) for test in scope.tests):
+            is_file = isinstance(target, ast.Subscript) and not isinstance(
+                _object(_place(target)[:1], scope), dict | list
+            )
+            if (is_file and self._has_weights(value, scope)) or any(
+                _is_record(test, target, value) for test in scope.tests
+            ):
                 raise _Reached
             self.has_arrays |= not (lost or isinstance(value, ast.Constant))  # such as a copy of the best weights
             lost = {()}
@@ -185,6 +225,21 @@ class Flow:
         holders = (_object(place[:end], scope) for end in range(1, len(place) + 1))
         return "param_groups" in place or bool(scope.members & {*place[:1]}) or any(map(self.is_saved, holders))
 
+    def _derive(self, target: ast.expr, value: ast.expr, scope: _Scope) -> None:
+        if self._has_begun and self._has_weights(value, scope):
+            scope.derived.update(*(_place(each)[:1] for each in getattr(target, "elts", [target])))
+
+    def _has_weights(self, node: ast.AST, scope: _Scope) -> bool:
+        """Return whether an expression has a part or data from one, and is more than a number or a text."""
+        if isinstance(node, ast.JoinedStr | ast.Compare) or (
+            isinstance(node, ast.Call) and _name(node.func) in SCALARS
+        ):
+            return False
+        if place := _place(node):
+            is_from_part = place[0] in scope.derived or self._is_in_part(place, scope)
+            return is_from_part and not _is_scalars(_object(place, scope))
+        return any(self._has_weights(child, scope) for child in ast.iter_child_nodes(node))
+
     # --- expressions ---
 
     def _value(self, node: ast.AST | None, scope: _Scope, is_statement: bool = False) -> Lost:
@@ -195,18 +250,26 @@ class Flow:
                 return set()
             case ast.Call():
                 return self._call(node, scope, is_statement)
+            case ast.NamedExpr(target, value):
+                self._assign(target, self._value(value, scope), scope, value)
+                return self._value(target, scope)
+            case ast.Name(name) if self.reads is not None:
+                self.reads |= {name} if (name,) in scope.lost else set()
+                return set()
             case ast.Name(name):
                 return _below(scope.lost, (name,))
             case ast.Attribute(owner, key) | ast.Subscript(owner, ast.Constant(str(key))):
                 return _below(self._value(owner, scope), (key,))
             case ast.Tuple(items):
                 return {(str(index),) for index, item in enumerate(items) if self._value(item, scope)}
+            case ast.Subscript(_, choice) | ast.IfExp(choice) if self._value(choice, scope):
+                self.has_arrays |= self._has_weights(node, scope)
         parts = [self._value(child, scope) for child in ast.iter_child_nodes(node)]
         return {()} if any(parts) else set()
 
     def _call(self, node: ast.Call, scope: _Scope, is_statement: bool) -> Lost:
         owner = getattr(node.func, "value", None) if isinstance(node.func, ast.Attribute) else None
-        name = getattr(node.func, "attr", getattr(node.func, "id", ""))
+        name = _name(node.func)
         callee = _object(_place(node.func), scope)
         function = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
         with suppress(ValueError):
@@ -224,11 +287,10 @@ class Flow:
         lost: Lost = {()} if inputs or is_own_lost else set()
         if name in ACTIONS and (lost or scope.tests):
             raise _Reached
-        if name in WRITERS and _place(node.func)[:1] not in [("json",), ("yaml",)]:
-            is_log = any(map(_place, inputs))
-            is_name_lost = any(isinstance(each, ast.JoinedStr) for each in inputs)
-            if (lost and self.has_arrays) or is_name_lost or (scope.tests and not is_log):
-                raise _Reached
+        if lost or scope.tests:
+            self._guard_files(node, [*inputs, node.func] if is_own_lost else inputs, scope, is_statement)
+        if owner and name in ADDING:
+            self._derive(owner, ast.Tuple(given), scope)
         if owner and inspect.ismodule(_object(_place(owner), scope)) and not name.endswith("seed"):
             if name.endswith("_") and lost:  # such as clip_grad_norm_
                 raise _Reached
@@ -246,6 +308,27 @@ class Flow:
             self._change(output, lost, scope)
         return lost
 
+    def _guard_files(self, node: ast.Call, inputs: list[ast.expr], scope: _Scope, is_statement: bool) -> None:
+        """End the search if the lost value decides on a call that reads, moves or deletes a file, or writes a model."""
+        name = _name(node.func)
+        place = _place(node.func)
+        module = getattr(_object(place, scope), "__module__", None) or ".".join(place[:-1])
+        has_weights = self._has_weights(node, scope)
+        if (inputs and READERS.fullmatch(name)) or (
+            is_statement and MOVERS.match(f"{module}.{name}({len(node.args)})")
+        ):
+            raise _Reached
+        if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
+            names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]
+            is_name_lost = (names and has_weights) or any(isinstance(each, ast.JoinedStr) for each in inputs)
+            is_log = not has_weights and any(map(_place, inputs))
+            if (inputs and self.has_arrays) or is_name_lost or (scope.tests and not is_log):
+                raise _Reached
+        elif name == "zip" or name in ADDING:  # as in max(zip(scores, models))
+            self.has_arrays |= has_weights and (name == "zip" or bool(scope.tests))
+        elif scope.tests and has_weights and is_statement and not LOGGING.search(ast.unparse(node.func)):
+            raise _Reached
+
     def _enter(self, function: Any, receiver: Sequence[Any], node: ast.Call, scope: _Scope) -> Lost:
         """Follow a call of the program's own function, which shares its arguments and outer variables."""
         code = function.__code__
@@ -258,6 +341,7 @@ class Flow:
         objects |= dict.fromkeys(own) | {name: _object(_place(each), scope) for name, each in arguments.items()}
         inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=scope.tests)
         inner.lost |= {(name, *keys) for name, each in arguments.items() for keys in self._value(each, scope)}
+        inner.derived |= {name for name, each in arguments.items() if self._has_weights(each, scope)}
         if not (inner.lost or inner.tests or code in self.frames or code is self.code):
             return set()
         self._calls.append(code)
@@ -284,7 +368,26 @@ def _place(node: ast.AST) -> Place:
             return (*_place(owner), key)
         case ast.Subscript(owner):
             return _place(owner)
+        case ast.Call(ast.Attribute(owner, "resize_" | "resize_as_")):
+            return _place(owner)
     return ()
+
+
+def _name(node: ast.AST) -> str:
+    return getattr(node, "attr", getattr(node, "id", ""))
+
+
+def _assigned_by(body: Iterable[ast.stmt]) -> set[str]:
+    targets = (target for node in body for target in getattr(node, "targets", ()))
+    return {_name(each) for target in targets for each in getattr(target, "elts", [target])}
+
+
+def _is_scalars(value: Any, depth: int = DEPTH) -> bool:
+    """Return whether `value` is a number or a text, or a container of only those."""
+    if depth and isinstance(value, list | tuple | dict):
+        items = value.values() if isinstance(value, dict) else value[:DEPTH]
+        return bool(value) and all(_is_scalars(each, depth - 1) for each in items)
+    return isinstance(value, Number | str) or (is_tensor(value) and value.numel() == 1)
 
 
 def _object(place: Place, scope: _Scope) -> Any:

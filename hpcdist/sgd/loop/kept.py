@@ -6,16 +6,20 @@ the epoch began, for a line above the outer loop, and as it is at the save, for 
 
 from __future__ import annotations
 
+import inspect
 import linecache
 import random
 import re
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Collection, Iterable, Mapping
+from copy import deepcopy
 from pathlib import Path
 from types import CodeType
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.checkpoint.state_dicts import Flattened
 from hpcdist.checkpoint.store import check_dtypes
 from hpcdist.sgd.loop.seeds import is_generator
@@ -43,11 +47,20 @@ def state_of(value: Any) -> dict[str, Any]:
         value = value.getstate() if isinstance(value, random.Random) else value.get_state()
     elif hasattr(value, "load_state_dict"):
         value = value.state_dict()
+    elif is_tensor(value):  # once NumPy has seen a tensor's memory, `resize_` cannot enlarge it
+        value = value.detach().clone()
     try:
         check_dtypes(Flattened({"value": [value]}, 0).arrays)
     except (TypeError, ValueError):
         return {}
     return {"value": value, "state of": owner}
+
+
+def copied(state: Mapping[str, Any]) -> Any:
+    """Return a copy of a `state_of`, whose tensors are outside of any graph and own their memory."""
+    tensors: list[Any] = []
+    walk(state, lambda path, leaf: tensors.extend([leaf] if is_tensor(leaf) else []))
+    return deepcopy(state, {id(tensor): tensor.detach().clone() for tensor in tensors})
 
 
 def _has_state(value: Any) -> bool:
@@ -56,7 +69,7 @@ def _has_state(value: Any) -> bool:
 
 def with_state(name: str, initial: Any, state: Mapping[str, Any]) -> Any:
     """Return the variable whose `state_of` was stored. A container or an array is filled, for its other holders."""
-    stored = state["value"]
+    stored = copied(state)["value"]
     if bool(state["state of"]) != _has_state(initial):
         raise ValueError(f"{name} was a {state['state of'] or type(stored).__name__}; create one before this line")
     if isinstance(initial, np.random.Generator):
@@ -74,6 +87,8 @@ def with_state(name: str, initial: Any, state: Mapping[str, Any]) -> Any:
         initial.update(stored)
     elif isinstance(initial, np.ndarray) and _is_own_like(initial, stored):
         initial[...] = stored
+    elif is_tensor(initial) and is_tensor(stored) and initial.device.type != "cpu":
+        return stored.to(initial.device)
     else:
         return stored
     return initial
@@ -87,17 +102,27 @@ def _is_own_like(array: np.ndarray, other: Any) -> bool:
 def place_of(code: CodeType, line: int) -> str:
     """Return the line of a loop as messages name it, with its call of the run, which an edit does not move."""
     call = LOOP_CALL.search(linecache.getline(code.co_filename, line))
-    return f"line {line} of {Path(code.co_filename).name}" + (f", which has {call[0]})" if call else "")
+    function = "" if code.co_name == "<module>" else f", in {code.co_name}()"
+    return f"line {line} of {Path(code.co_filename).name}{function}" + (f", which has {call[0]})" if call else "")
 
 
-def remedy(places: Mapping[Key, str], unsaveable: Iterable[Key] = ()) -> str:
+def pasted_lines(name: str, place: str, code: CodeType) -> int:
+    """Return how often the file of a `place_of` restores a variable. It is that of `code`, or of an imported module."""
+    files = (inspect.getattr_static(each, "__file__", "") for each in [*sys.modules.values()])
+    own = (file for file in files if isinstance(file, str) and f" of {Path(file).name}," in f"{place},")
+    source = "".join(line for file in {code.co_filename, *own} for line in linecache.getlines(file))
+    return len(re.findall(rf"(?m)^[^#\n]*\.restored\(.{re.escape(name)}['\"]", source))
+
+
+def remedy(places: Mapping[Key, str], unbound: Collection[str], unsaveable: Iterable[Key] = ()) -> str:
     """Return the lines to paste for these variables, given the place of each one's loop."""
     lines: dict[str, list[str]] = {}
     missing = [key.name for key in unsaveable]
-    for key, place in sorted(places.items(), key=lambda item: not item[0].is_inner):  # a paste moves later lines
+    for key, place in sorted(places.items(), key=lambda item: -int(item[1].split()[1])):  # a paste moves later lines
         if key.name not in missing:
             run = call[1] if (call := LOOP_CALL.search(place)) else "run"
-            lines.setdefault(place, []).append(f'{key.name} = {run}.restored("{key.name}", {key.name})')
+            initial = None if key.name in unbound else key.name
+            lines.setdefault(place, []).append(f'{key.name} = {run}.restored("{key.name}", {initial})')
     advice = [f"Paste this directly above {place}:\n    {'; '.join(each)}\n" for place, each in lines.items()]
     if missing:
         advice.append(f"A checkpoint cannot hold {', '.join(missing)}; keep plain values in run.values instead.\n")

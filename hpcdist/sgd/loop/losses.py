@@ -9,12 +9,13 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.checkpoint.nested import items_of
-from hpcdist.sgd.loop.kept import Key, place_of, remedy, with_state
-from hpcdist.sgd.loop.notes import Notes, Problems, or_harmless
+from hpcdist.sgd.loop.kept import Key, pasted_lines, place_of, remedy, with_state
+from hpcdist.sgd.loop.notes import ANYWAY, Notes, Problems, or_harmless
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
+RESET = "let a resume reset {} instead"
 
 
 class Losses:
@@ -48,6 +49,9 @@ class Losses:
         self._stored = stored
         self._blocking = {Key(*key): place for *key, place in record.get("blocking", ())}
         self._after_loop = record.get("blocking after the loop", ())
+        self._unbound = {*record.get("unbound", ())}
+        self._unsaved = [name for name in record.get("unsaved", ()) if not variables.is_harmless(name)]
+        self._has_verdicts = "blocking" in record
         self._asked: set[Key] = set()
         self._holders: dict[str, int] = {}
         self._held: dict[int, str] = {}
@@ -58,6 +62,8 @@ class Losses:
         """See `Run`. This does not communicate."""
         key = Key(loop_frame().f_code.co_name, name, is_inner)
         self._variables.kept.add(key)
+        if name in self._unsaved and str(key) not in self._stored:
+            self._notes.warn(f"the stopped run had changed {name}, but its checkpoint lacks it, so it starts anew")
         if (stored := self._stored.get(str(key))) != {}:  # which stands for a value that could not be saved
             self._asked.add(key)
         return with_state(name, initial, stored) if stored else initial
@@ -69,9 +75,11 @@ class Losses:
                 values[key.name] = stored["value"]
                 self._asked.add(key)
 
-    def lost_variables(self, is_inner: bool, skips_loop: bool = False) -> tuple[str, list[str]]:
-        """Return why the loop cannot resume without certain variables, and their names."""
+    def lost_variables(self, is_inner: bool, skips_loop: bool = False) -> str:
+        """Return why the loop cannot resume without certain variables, or nothing if it can."""
         variables = self._variables
+        if self._unsaved and not (self._has_verdicts or is_inner or skips_loop):
+            self._notes.warn(f"the checkpoint lacks these variables, so they start anew: {', '.join(self._unsaved)}")
         listed = {key: place for key, place in self._blocking.items() if not variables.is_harmless(key.name)}
         due = [key for key in listed if key.is_inner == is_inner and (not skips_loop or key.name in self._after_loop)]
         variables.kept.update(due)
@@ -82,18 +90,23 @@ class Losses:
         unsaveable = set.intersection(*unsaveables)
         unasked = [key for key in due if not any(key in each for each in asked)]
         if set(unasked) <= set.intersection(*intacts) - unsaveable:
-            return "", []
+            return ""
         frame = loop_frame()
         lost = dict.fromkeys(unasked, place_of(frame.f_code, frame.f_lineno))
         if not is_inner:  # so that one edit is enough
-            lost |= {key: place for key, place in listed.items() if key.is_inner}
+            for key, place in listed.items():
+                outer_lines = sum(each.name == key.name for each in self._asked)
+                if key.is_inner and pasted_lines(key.name, place, frame.f_code) <= outer_lines:
+                    lost[key] = place
         names = [*dict.fromkeys(key.name for key in lost)]
-        advice = remedy(lost, unsaveable & lost.keys())
-        return f"the checkpoint is intact, but {', '.join(names)} {CONSEQUENCE}. {advice}", names
+        advice = remedy(lost, self._unbound, unsaveable & lost.keys())
+        advice += or_harmless(RESET.format(", ".join(names)), names, self._harmless)
+        return f"the checkpoint is intact, but {', '.join(names)} {CONSEQUENCE}. {advice}"
 
     def end_resume(self) -> None:
         """Let go of the stored variables. This does not communicate."""
         self._stored.clear()
+        self._unsaved.clear()
 
     def watch_parts(self, parts: Mapping[str, Part]) -> None:
         """Note the loop's variables that refer to a plain part or its entries. This does not communicate."""
@@ -118,29 +131,36 @@ class Losses:
         names = [*dict.fromkeys(name for each, _, _ in by_rank for name in each.names)]
         blocking = {key: place for each, _, _ in by_rank for key, place in each.blocking.items()}
         variables.kept |= blocking.keys()
+        self._unbound.update(*(each.unbound for each, _, _ in by_rank))
         unasked = {key: place for key, place in blocking.items() if key not in self._asked}
         new = [name for name in names if name not in variables.named and all(key.name != name for key in self._asked)]
-        if new or unasked.keys() - self._blocking.keys():
-            self._warn(new or [key.name for key in unasked], unasked)
+        blockers = sorted({key.name for key in unasked} - {key.name for key in self._blocking})
+        if blockers:
+            self._warn(new or blockers, unasked)
+        elif new := [name for name in new if all(key.name != name for key in unasked)]:
+            self._warn(new, {})
         variables.named += [name for name in names if name not in variables.named]
         # A restored variable may not change again in this launch, and still differs from its initial value.
         blocking = {key: place for key, place in self._blocking.items() if key in variables.kept} | blocking
         self._blocking = blocking
         blocking = {key: place for key, place in blocking.items() if in_epoch or not key.is_inner}
         for text, name in (item for _, each, _ in by_rank for item in each.items()):
-            self._notes.warn(f"a resume will be refused: {text}. {or_harmless([name], self._harmless)}")
+            self._notes.warn(f"a resume will be refused: {text}. {or_harmless(ANYWAY, [name], self._harmless)}")
             self.problems[text] = name
         record: dict[str, Any] = {"problems": self.problems} if self.problems else {}
+        record["blocking"] = [[*key, place] for key, place in blocking.items()]
         if blocking:
-            record["blocking"] = [[*key, place] for key, place in blocking.items()]
+            record["unbound"] = sorted(self._unbound)
             record["blocking after the loop"] = sorted({key.name for _, _, each in by_rank for key in each})
         return record
 
     def _warn(self, names: list[str], blocking: dict[Key, str]) -> None:
         blockers = [*dict.fromkeys(key.name for key in blocking)]
-        verdict = f"A resume will be refused, because {', '.join(blockers)} {CONSEQUENCE}. {remedy(blocking)}"
+        verdict = f"A resume will be refused, because {', '.join(blockers)} {CONSEQUENCE}. "
+        verdict += remedy(blocking, self._unbound)
+        purpose = RESET.format(", ".join(blockers)) if blocking else "let them start anew without this warning"
         self._notes.warn(
             f"the loop changes variables that are not saved, so a resume resets them: {', '.join(names)}. "
             + (verdict if blocking else "They will not stop a resume; to keep them, use run.values. ")
-            + or_harmless(blockers or names, self._harmless)
+            + or_harmless(purpose, blockers or names, self._harmless)
         )

@@ -16,6 +16,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Problems = dict[str, str]  # reasons to refuse, each with the name that accepts it in `Run(harmless=...)`
+ANYWAY = "continue without mending this, although a resume may then differ from an uninterrupted run"
 
 
 def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -57,8 +58,6 @@ class Notes:
             self.say(f"warning: {text}")
 
 
-def or_harmless(names: Iterable[str], given: Iterable[str]) -> str:
+def or_harmless(purpose: str, names: Iterable[str], given: Iterable[str]) -> str:
     """Return the end of a refusal: the argument that accepts `names`, in addition to those that were `given`."""
-    return (
-        f"If that does no harm, add this to the arguments of Run:\n    harmless={json.dumps(sorted({*names, *given}))}"
-    )
+    return f"To {purpose}, add this to the arguments of Run:\n    harmless={json.dumps(sorted({*names, *given}))}"

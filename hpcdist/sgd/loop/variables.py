@@ -16,7 +16,6 @@ from argparse import Namespace
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from copy import deepcopy
 from datetime import datetime
 from functools import cache, partial
 from itertools import chain, islice
@@ -29,9 +28,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpcdist.checkpoint.nested import is_tensor, walk
+from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place
-from hpcdist.sgd.loop.kept import Key, place_of, state_of
+from hpcdist.sgd.loop.kept import Key, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
 from hpcdist.sgd.optimizer import OWNERS
@@ -66,10 +65,12 @@ class Changes(NamedTuple):
     Attributes:
         names: Those that have changed, and are not saved.
         blocking: The place of the loop, for each one whose loss would change a result.
+        unbound: Those of them that do not exist above their loop.
     """
 
     names: list[str]
     blocking: dict[Key, str]
+    unbound: list[str]
 
 
 class _Sample(NamedTuple):
@@ -103,6 +104,9 @@ class Variables:
         self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
         self._saved: set[int] = set()  # what the parts could reach at the latest look
         self._verdicts: dict[tuple, bool] = {}
+        self._companions: set[str] = set()  # see `Flow`
+        self._bound: dict[CodeType, set[str]] = {}  # the variables that a function had when its loop began
+        self._reads: dict[CodeType, set[str]] = {}  # the others that it may read before it assigns them
         self._clocks = [clock() for clock in CLOCKS]
         self._visits: Counter[str] = Counter()  # by variable, in one summary
         self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
@@ -114,6 +118,8 @@ class Variables:
         """Note the variables of the frame whose loop is beginning."""
         self._inner_loops += is_inner
         frame = loop_frame()
+        if frame.f_code not in self._bound:
+            self._bound[frame.f_code] = {*variables_of(frame)}
         is_late = self._inner_loops > INNER_LOOPS
         if not is_late:
             self._saved = _reachable(saved)
@@ -148,13 +154,15 @@ class Variables:
             for name, places in self._changed(self._loops[0], [], self._watched).items():
                 if self._blocks(self._loops[0], name, places):
                     self.kept.add(Key(self._loops[0].code.co_name, name, False))
+        if self._above and self._loops:
+            self.kept.update(self._first_assigned(self._loops[0]))
         used = [key for key in self.kept if not key.is_inner and self._is_used_above(key.name)]
-        self._at_epoch = {key: _copied(self._state(key)) for key in used}
+        self._at_epoch = {key: copied(self._state(key)) for key in used}
 
     def _is_used_above(self, name: str) -> bool:
         return self._above is None or _root(name) in self._above
 
-    @diagnostic("the variables", lambda: Changes([], {}))
+    @diagnostic("the variables", lambda: Changes([], {}, []))
     def changes(self, saved: Iterable[object], state: Mapping[str, Any], position: set[int], in_epoch: bool) -> Changes:
         """Return the changes in the frames that are still running.
 
@@ -162,7 +170,7 @@ class Variables:
         """
         self._saved = _reachable([*saved, state])
         entries = [part for part in state.values() if isinstance(part, dict)]
-        changes = Changes([], {})
+        changes = Changes([], {}, [])
         counters = {name for loop in self._loops for name in _accumulators(loop.code)}
         for loop in self._loops:
             changed = self._changed(loop, entries)
@@ -177,12 +185,28 @@ class Variables:
                 is_position = type(value) is int and value in position and name.rpartition(".")[2] not in counters
                 if blocks or not is_position:
                     changes.names.append(name)
+            is_own = not loop.is_inner or (in_epoch and loop.code is not self._loops[0].code)
+            for key in self._first_assigned(loop) if is_own else ():
+                changes.blocking[key] = place_of(loop.code, loop.line)
+                changes.names.append(key.name)
+                changes.unbound.append(key.name)
         if changes.blocking:  # the same line should keep a patience counter that is 0 at the moment
             loop = self._loops[0]
-            for name in self._assigned_numbers(loop):
+            companions = (path[0] for path in loop.before if path[0].rpartition(".")[2] in self._companions)
+            for name in chain(self._assigned_numbers(loop), (name for name in companions if name in changes.names)):
                 if self._blocks(loop, name, {(*name.split("."),)}):
                     changes.blocking.setdefault(Key(loop.code.co_name, name, False), place_of(loop.code, loop.line))
         return changes
+
+    def _first_assigned(self, loop: Loop) -> list[Key]:
+        """Return the variables that the loop has created, and that a resume may read before it assigns them again."""
+        if loop.code not in self._reads:
+            reads = self._reads[loop.code] = set()
+            places: set[Place] = {(str(name),) for name in _stored_names(loop.code, loop.line) - self._bound[loop.code]}
+            Flow(_frames(), lambda _: False, loop.code, loop.line, places, False, reads=reads).matters()
+        variables = _running(loop.code) if self._reads[loop.code] else {}
+        names = (name for name in sorted(self._reads[loop.code] & variables.keys()) if not self.is_harmless(name))
+        return [Key(loop.code.co_name, name, loop.is_inner) for name in names if state_of(variables[name])]
 
     def _assigned_numbers(self, loop: Loop) -> Iterator[str]:
         """Yield the numbers that the loop may assign: its variables, and attributes that their objects' methods set."""
@@ -255,7 +279,7 @@ class Variables:
     def _blocks(self, loop: Loop, name: str, places: set[Place], skips_loop: bool = False) -> bool:
         question = loop.code, loop.line, frozenset(places), skips_loop
         if question not in self._verdicts:
-            frames = {frame.f_code: variables_of(frame) for frame in _callers()}
+            frames = _frames()
             variables = frames.get(loop.code, {})
             value = _found(variables, name)
             if _is_array(value):  # a summary has only one name for an array and its views
@@ -264,7 +288,8 @@ class Variables:
             is_saved = partial(_is_saved, ids=self._saved)
             flow = Flow(frames, is_saved, loop.code, loop.line, places, _has_arrays(value, DEPTH), skips_loop)
             self._verdicts[question] = flow.matters()
-        return self._verdicts[question]
+            self._companions |= flow.companions if self._verdicts[question] else set()
+        return self._verdicts[question] or (not skips_loop and name.rpartition(".")[2] in self._companions)
 
     def _changed(self, loop: Loop, entries: list[dict], among: Collection[str] | None = None) -> dict[str, set[Place]]:
         """Return the names that have changed, such as "best" or "self.steps", and the places within them."""
@@ -395,6 +420,10 @@ def reassigned(code: CodeType, holders: Mapping[str, int]) -> list[str]:
     return [name for name, held in holders.items() if name in variables and id(variables[name]) != held]
 
 
+def _frames() -> dict[CodeType, dict[str, Any]]:
+    return {frame.f_code: variables_of(frame) for frame in _callers()}
+
+
 def _running(code: CodeType) -> dict[str, Any]:
     return next((variables_of(frame) for frame in _callers() if frame.f_code is code), {})
 
@@ -481,12 +510,6 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]] | None:
         return ()
     is_module = "torch" in sys.modules and isinstance(value, sys.modules["torch"].nn.Module)
     return chain(value.named_parameters(), value.named_buffers()) if is_module else None
-
-
-def _copied(state: dict[str, Any]) -> dict[str, Any]:
-    tensors: list[Any] = []  # PyTorch cannot copy those within a graph
-    walk(state, lambda path, leaf: tensors.extend([leaf] if is_tensor(leaf) else []))
-    return deepcopy(state, {id(tensor): tensor.detach().clone() for tensor in tensors})
 
 
 def _has_arrays(value: Any, depth: int) -> bool:

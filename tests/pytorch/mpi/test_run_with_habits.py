@@ -220,3 +220,16 @@ def test_a_resume_refuses_another_length_of_the_schedule(shared_folder):
     ):
         launch(4)
     assert launch(4, harmless=["schedule"]) == [2, 3]
+
+
+def test_a_kept_tensor_can_still_be_resized(shared_folder):
+    def train(folder, tick):
+        run = hpcdist.Run(folder, save_every=1)
+        steps = run.restored("steps", torch.zeros(1))
+        for i, _ in run.enumerate(range(4)):
+            steps.resize_(i + 2)[-1] = i
+            tick(run)
+        return steps.tolist()
+
+    stopped(train, shared_folder, 2, COMM)
+    assert finished(train, shared_folder) == [0, 0, 1, 2, 3]

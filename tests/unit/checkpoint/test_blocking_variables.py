@@ -1,0 +1,136 @@
+"""Which variables of a script `Run` finds to block a resume, without running the calls that decide it."""
+
+from textwrap import indent
+
+import numpy as np
+import pytest
+
+from hpcdist.sgd.loop.variables import Variables
+
+SCRIPT = """\
+import os, pickle
+from pathlib import Path
+import numpy as np
+best, best_epoch, scores, models, scratch = 0.0, 0, [], [], np.zeros(2)
+for epoch in epochs():
+    score = [0.5, 0.9, 0.7][epoch]
+{each}
+    if never:
+{unrun}
+if never:
+{after}
+"""
+IS_BEST = "is_best = score > best; best = max(best, score)"
+SCORES = "scores.append(score)"
+
+
+def blocking(tmp_path, each, unrun="pass", after="pass"):
+    weights = np.zeros(3)
+    variables = Variables({}, ())
+    found = []
+
+    def epochs():
+        variables.watch([weights], is_inner=False)
+        yield from range(3)
+        found.append(variables.changes([weights], {}, set(), False))
+
+    source = SCRIPT.format(each=indent(each, " " * 4), unrun=indent(unrun, " " * 8), after=indent(after, " " * 4))
+    path = tmp_path / "train.py"
+    path.write_text(source)
+    exec(compile(source, path, "exec"), {"__name__": "__main__", "w": weights, "epochs": epochs, "never": False})
+    return {key.name for key in found[0].blocking}
+
+
+@pytest.fixture(autouse=True)
+def _no_check_fails(monkeypatch):
+    monkeypatch.setattr("hpcdist.sgd.loop.notes.log_once", lambda _, text, key: pytest.fail(text))
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "with open('best', 'wb') as f: f.write(w.tobytes())",
+        "Path('best').write_bytes(pickle.dumps(w))",
+        "data = w.astype('f2'); bucket.upload(data)",
+        "with h5py.File('best', 'w') as f: f['w'] = w",
+        "torch.onnx.export(w, example, 'best')",
+        "path = manager.save(epoch, w)",
+        "np.savez('best', w=w, best=best)",
+        "np.savetxt('best', w)",
+        "os.replace('last', 'best')",
+        "shutil.copy('last', 'best')",
+        "Path('last').replace('best')",
+    ],
+)
+def test_a_score_that_decides_on_writing_the_model_blocks(tmp_path, call):
+    assert blocking(tmp_path, IS_BEST, "if is_best:\n" + indent(call, " " * 4)) == {"best"}
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "print(w, best)",
+        "logger.info('%s', np.linalg.norm(w))",
+        "writer.add_histogram('w', w, epoch)",
+        "wandb.log({'norm': np.linalg.norm(w)})",
+        "pbar.set_postfix(first=w[0])",
+        "plt.plot(w); plt.savefig('w'); os.makedirs('plots')",
+        "with open('log', 'a') as f: f.write(f'{w[0]} {best}')",
+        "scores.append(w[0].item())",
+    ],
+)
+def test_a_score_that_decides_on_logging_does_not_block(tmp_path, call):
+    assert not blocking(tmp_path, IS_BEST, "if is_best:\n" + indent(call, " " * 4))
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        "np.save('best', np.load(f'{np.argmax(scores)}.npy'))",
+        "name = 'epoch%d' % np.argmax(scores); shutil.copy(name, 'best')",
+        "path = Path(str(np.argmax(scores))); Path('best').symlink_to(path)",
+        "path = Path(str(np.argmin(scores))); path.unlink()",
+        "with open(str(np.argmax(scores)), 'rb') as f: model = pickle.load(f)",
+        "name = str(max(scores)); np.save(name, w)",
+    ],
+)
+def test_scores_that_choose_a_file_block(tmp_path, after):
+    assert blocking(tmp_path, SCORES, after=after) == {"scores"}
+
+
+@pytest.mark.parametrize("choice", ["models[np.argmax(scores)]", "max(zip(scores, models))[1]"])
+def test_scores_that_choose_among_models_block(tmp_path, choice):
+    each = f"{SCORES}; models.append(w.copy())"
+    assert blocking(tmp_path, each, after=f"np.save('best', {choice})") == {"scores", "models"}
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        "np.save('log', scores[np.argmax(scores)])",
+        "with open('log', 'wb') as f: pickle.dump(scores, f)",
+        "torch.save({'weights': w, 'curve': scores}, 'last')",
+        "print(str(scores).replace(',', ''), scores.copy())",
+    ],
+)
+def test_scores_that_are_dumped_as_a_log_do_not_block(tmp_path, after):
+    assert not blocking(tmp_path, SCORES, after=after)
+
+
+@pytest.mark.parametrize(
+    ("each", "after", "expected"),
+    [
+        ("if score > best: best = score; best_epoch = epoch", "pass", {"best", "best_epoch"}),
+        ("if score > best: best = score; kept = w.copy()", "print(kept)", {"best", "kept"}),
+        ("if epoch: print(previous)\nprevious = score", "pass", {"previous"}),
+        ("last = score", "print(last, epoch)", set()),
+        ("if w.size: first = score\nif w.size and epoch: print(first)", "pass", set()),
+        ("if epoch: rate = 1\nelse: rate = 2\nw += rate", "pass", set()),
+    ],
+)
+def test_what_a_branch_assigns_is_kept_if_it_may_be_read_later(tmp_path, each, after, expected):
+    assert blocking(tmp_path, each, after=after) == expected
+
+
+def test_a_buffer_that_is_resized_and_overwritten_does_not_block(tmp_path):
+    assert not blocking(tmp_path, "scratch[0] = score", after="scratch.resize_(3).fill_(1); w += scratch")
