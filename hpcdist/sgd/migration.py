@@ -4,7 +4,8 @@ A state continues with today's methods. Those that have been corrected leave a m
 codecs `CORRECTED` since 0.10.0. The mark is absent or 0 in an earlier state, and in one that a release up to 0.11.0
 continued from it. The digests in a stored verify.json cover the marks, so every state must keep them.
 
-The mark of onebit is 2 if the default momentum is the codec's. A run with 1 began with the optimizer's, and keeps it.
+The marks of onebit and dgc are 2 since 0.12.0. A run with 1 keeps the momentum that it began with: the optimizer's
+default with onebit, and the plain one in place of Nesterov's with dgc.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from hpcdist.sgd.reduction.reducer import Reducer
 
 CORRECTED = (methods.ONE_BIT, methods.LOW_RANK, "qsgd", "terngrad")
 RESIDUAL = "lost"
-OPTIMIZERS_MOMENTUM, CODECS_MOMENTUM = 1, 2  # values of the mark
+FORMER_MOMENTUM, PRESENT_MOMENTUM = 1, 2  # values of the mark
 
 
 class Migrated(NamedTuple):
@@ -47,7 +48,7 @@ class Migrated(NamedTuple):
 
 def current_mark(codec: str) -> int:
     """Return the mark of a new run."""
-    return CODECS_MOMENTUM if methods.family_of(codec) == methods.ONE_BIT else OPTIMIZERS_MOMENTUM
+    return PRESENT_MOMENTUM if methods.family_of(codec) in (methods.ONE_BIT, methods.DEEP) else FORMER_MOMENTUM
 
 
 def optimizer_marks(codec: str, mark: int) -> Entries:

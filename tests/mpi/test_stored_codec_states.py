@@ -53,7 +53,7 @@ def test_a_method_that_differs_is_reported_once_and_marked(caplog, codec, shapes
         assert "corrected method" not in caplog.text
         for _ in range(2):
             optimizer.load_state_dict(state | {mark: np.zeros(1, np.int64)})
-        marked = 2 if codec == "onebit" else 1
+        marked = 2 if codec.startswith(("onebit", "dgc")) else 1
         assert cases.host_state(optimizer)[mark].tolist() == [marked if differs else 0]  # a verify.json must still fit
     assert caplog.text.count("corrected method") == (differs and COMM.rank == 0)
 

@@ -144,7 +144,7 @@ def test_evaluate_says_that_a_run_has_no_checkpoint(path):
 def test_a_refused_table_leaves_nothing_behind():
     Path("broken.csv").write_text("a,b,label\n1,2,0\n3,4\n5,6,1\n")
     assert "line 3" in hpcdist("train --data broken.csv", code=1)
-    assert [path.name for path in Path().iterdir()] == ["broken.csv"]
+    assert sorted(map(str, Path().rglob("*"))) == ["broken.csv", "cache", "cache/hpcdist"]  # made private beforehand
 
 
 def test_token_ids_are_not_scaled():
