@@ -58,6 +58,7 @@ class StepState(Part):
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
         self._bucket_views: dict[torch.Tensor, Any] = {}
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._checked: int | None = None  # how many of these had stepped when the parts were last checked
         self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
         self._has_run_backward = False
         self._settings = {  # as the script gives them, before any restore or step
@@ -285,6 +286,11 @@ class StepState(Part):
         is_visible = self._probes and self.optimizers and not any(map(is_sharded, self._parameters().values()))
         self._remove_probes()
         self.reads_ahead = bool(is_visible and not (self._has_run_backward or self.updates))
+
+    def newly_missing_parts(self) -> Problems:
+        """Return `missing_parts` in the first call, and again whenever another optimizer has begun to step."""
+        checked, self._checked = self._checked, len(self._stepped)
+        return {} if checked == self._checked else self.missing_parts({})
 
     @diagnostic("that no part is missing", dict)
     def missing_parts(self, state: Mapping[str, Any]) -> Problems:
