@@ -1,4 +1,4 @@
-"""The checkpoint interval: fixed, or derived from the measured cost of a save and the mean time between failures.
+"""When a run saves: at fixed steps, or at an interval in time that follows from the cost of a save.
 
 J. W. Young, "A first order approximation to the optimum checkpoint interval", Communications of the ACM 17 (1974): with
 a failure every M seconds on average and a cost of C seconds per checkpoint, an interval of sqrt(2 C M) seconds loses
@@ -8,54 +8,80 @@ the least time. The higher-order terms of J. T. Daly (2006) matter only when C i
 from __future__ import annotations
 
 import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
-FIRST = 10  # steps until the first checkpoint of an adaptive interval, before any cost has been measured
+if TYPE_CHECKING:
+    from hpcdist.checkpoint.store import Store
+
+FIRST = 10  # steps until the first save, which shows early that saving works, and what it costs
+FIXED = 500  # steps between saves that must not depend on the time
+BUDGET = 0.01  # the share of the run time that saving may take
+MTBF = 24 * 3600.0  # the assumed seconds between failures
+SHORTEST = 60.0  # seconds between saves
 
 
 class Frequency:
-    """Decides at which training steps to save a checkpoint. All ranks must call it with the same values.
+    """Decides when `Run` and `hpcdist train` save. Nothing here communicates.
+
+    Clocks differ, so the caller sends rank 0's `has_elapsed` with each step's all-reduce, and sets `is_time` to it.
 
     Args:
-        every: Steps between checkpoints, or 0 to derive the interval from `budget` and `mtbf`.
-        budget: Maximum fraction of the run time to spend on checkpoints, or 0 for no limit.
-        mtbf: Mean time between failures in seconds, or 0 to ignore failures.
+        every: The steps between saves, or `math.inf` for none. With 0, the other arguments decide.
+        budget: The largest share of the run time to spend on saving, or 0 for no limit.
+        mtbf: The mean seconds between failures, or 0 to ignore them. If `budget` is 0 too, both have their defaults.
+        is_fixed: Whether saves must be at fixed steps, as with a codec, whose state a save changes.
 
     Attributes:
-        on: Whether periodic checkpoints are enabled.
-        adapts: Whether the interval is adaptive, so that the caller should call `adapt` after each save.
+        is_time: Whether the ranks have agreed that the interval has elapsed.
     """
 
-    def __init__(self, every: int = 0, budget: float = 0.0, mtbf: float = 0.0) -> None:
-        self.budget, self.mtbf = budget, mtbf
-        self.adapts = not every and bool(budget or mtbf)
-        self.on = bool(every) or self.adapts
-        self._every = every or FIRST
-        self._saved = 0
+    def __init__(self, every: float = 0, budget: float = 0.0, mtbf: float = 0.0, is_fixed: bool = False) -> None:
+        is_default = not (budget or mtbf)
+        self._every = every
+        self._is_by_time = not (every or is_fixed)
+        self._budget = BUDGET if is_default else budget
+        self._mtbf = MTBF if is_default else mtbf
+        self._shortest = SHORTEST if is_default else 0.0
+        self.begin(0)
 
     def begin(self, step: int) -> None:
-        """Set the step at which training starts or resumes, so that the next checkpoint is scheduled from there."""
-        self._saved = step - step % self._every if not self.adapts else step
+        """Schedule the first save of a launch that starts after `step` steps."""
+        self._schedule(step + FIRST if self._is_by_time else self.next_fixed(step), SHORTEST)
+
+    def next_fixed(self, step: int) -> float:
+        """Return the first step after `step` at which a run saves if it cannot save by time."""
+        if not self._every and step < FIRST:
+            return FIRST
+        every = self._every or FIXED
+        return (step // every + 1) * every
+
+    def _schedule(self, step: float, seconds: float) -> None:
+        self._next_step = step
+        self._deadline = time.perf_counter() + seconds
+        self.is_time = False
+
+    @property
+    def has_elapsed(self) -> bool:
+        """Whether the interval has elapsed by this rank's clock."""
+        return self._is_by_time and time.perf_counter() >= self._deadline
 
     def due(self, step: int) -> bool:
-        """Return whether a checkpoint is due after `step` steps."""
-        return self.on and step >= self._saved + self._every
+        """Return whether a save is due after `step` steps."""
+        return self.is_time or step >= self._next_step
 
-    def adapt(self, cost: float, seconds_per_step: float, least: float = 0.0) -> None:
-        """Recompute the number of steps between checkpoints from the latest measurements.
-
-        Args:
-            cost: Seconds for which the last save blocked training.
-            seconds_per_step: Mean step time since the previous save.
-            least: Minimum interval in seconds: the time a save takes to commit, since the next save would wait for it.
-        """
-        self._every = max(1, math.ceil(max(self.interval(cost), least) / seconds_per_step))
+    @contextmanager
+    def saving(self, step: int, store: Store) -> Iterator[None]:
+        """Time the save of `step` in this block, and schedule the next."""
+        began = time.perf_counter()
+        yield
+        interval = self.interval(time.perf_counter() - began)
+        until_commit = store.last.total if store.last else 0.0  # the next save would wait for that
+        self._schedule(math.inf if self._is_by_time else self.next_fixed(step), max(interval, until_commit))
 
     def interval(self, cost: float) -> float:
-        """Return the seconds between checkpoints, given that one save blocks training for `cost` seconds.
-
-        This is Young's optimum, sqrt(2 * cost * mtbf), or longer if saving would exceed the allowed fraction of run
-        time.
-        """
-        within_budget = cost / self.budget if self.budget else 0.0
-        young = math.sqrt(2 * cost * self.mtbf)
-        return max(within_budget, young)
+        """Return the seconds between saves that block training for `cost` seconds: Young's optimum, within limits."""
+        within_budget = cost / self._budget if self._budget else 0.0
+        return max(self._shortest, within_budget, math.sqrt(2 * cost * self._mtbf))

@@ -1,14 +1,16 @@
 """Training on GPUs, on one rank or on several: `hpcdist run -n 2 -- pytest --with-mpi tests/gpu/test_gpu_train.py`."""
 
 import gpus
+import numpy as np
 import pytest
 from support.train_cases import *  # noqa: F403
 from support.train_cases import BRIEF, COMM
 from support.train_folders import cache
-from support.training import close, losses, train
+from support.training import close, losses, own_code, train
 
-from hpcdist.checkpoint import committed, inspect
+from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.device import cuda_aware
+from hpcdist.errors import AgreedError
 from hpcdist.optim.layers import ALIGNMENT
 from hpcdist.sgd.reduction.methods import METHODS
 
@@ -111,3 +113,31 @@ def test_users_array_model_trains_on_cupy_arrays(shared):
     there = train(shared / "there", device="cuda", **settings)
     assert close(there, train(shared / "here", **settings), 1e-4)
     assert there[-1].loss < there[0].loss / 2
+
+
+ONE_NAN = """
+import numpy
+
+class Model:
+    parameters = {"b": numpy.zeros(3), "w": numpy.zeros((4, 4))}
+    passes = 0
+
+    def loss_and_gradients(self, weights, x, y):
+        self.passes += 1
+        gradient = x.T @ (x @ weights["w"] - x) / len(x)
+        if self.passes == 7:
+            gradient[2, 3] = numpy.nan
+        return 1.0, {"b": weights["b"], "w": gradient}
+
+def data():
+    return [(x, x.sum()) for x in numpy.random.randn(1000, 4).astype("float32")]
+"""
+
+
+@pytest.mark.gpu_sample
+def test_one_nan_in_a_gradient_keeps_the_step_before(shared):
+    with pytest.raises(AgreedError, match=r"the gradient is not finite in step \d.* is saved"):
+        train(shared / "run", device="cuda", **own_code(shared, ONE_NAN)(model="Model"))
+    (checkpoint,) = map(inspect, committed(shared / "run/checkpoints"))
+    assert checkpoint.step >= 5
+    assert all(np.isfinite(values).all() for values in read(checkpoint).values())

@@ -79,7 +79,7 @@ class Request:
         """The command of each rank. The trainer's defaults precede the user's options, which override them."""
         if not self.is_trainer:
             return [*self.command]
-        defaults = ["--out", str(self.out), "--resume", "auto", "--fallback", "checkpoint-every=500"]
+        defaults = ["--out", str(self.out), "--resume", "auto"]
         if self.restarts:
             defaults += ["--fallback", "partner-every=10"]
         if self.devices == NEAREST and self.job.has_gpus:

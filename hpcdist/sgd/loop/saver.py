@@ -23,18 +23,15 @@ from hpcdist.sgd.loop.storage import OwnRecord, RunStore
 from hpcdist.util.signals import handled
 from hpcdist.util.stop_request import StopRequest
 
-BUDGET = 0.01  # the share of the run time that saving by time may take
-MTBF = 24 * 3600.0  # the assumed seconds between failures
 UNTIL_LOOP = 5.0  # seconds after a SIGTERM within which a loop must begin
-SHORTEST = 60.0  # seconds between saves by time
 USUAL_ACCUMULATION = 32  # batches for which a save waits for an optimizer, unless it has seen that take more
 STOP_PATIENCE = 10.0  # seconds for which a stop waits for one
 
 
 class Poll(StopSignal):
-    """A `StopSignal` whose all-reduce also counts the ranks that meet two conditions."""
+    """A `StopSignal` whose all-reduce also counts the ranks that meet three conditions."""
 
-    _FLAGS = 2
+    _FLAGS = 3
     _unanswered: ClassVar[list[StopRequest]] = []
 
     def __init__(self, comm: MPI.Comm) -> None:
@@ -116,7 +113,7 @@ class Saver:
     Args:
         store: The run's checkpoints.
         poll: The run's signal handlers.
-        every: The steps between checkpoints, or 0 to save by time.
+        every: The steps between checkpoints, or 0 for the default.
         step: The step at which this process starts.
 
     Attributes:
@@ -129,17 +126,16 @@ class Saver:
         self._store = store
         self._poll = poll
         self._size = store.comm.size
+        self._is_root = store.comm.rank == 0
         self._is_supervised = AGENT in os.environ
-        self._frequency = Frequency(every, BUDGET, MTBF)
-        self._frequency.begin(step)
-        self._saved_at = time.perf_counter()
+        self._frequency = Frequency(every, is_fixed=store.spreads_residuals)
         self.stopping_since: float | None = None
         self.saved_step = step
         self.awaited_step = 0
 
     def begin(self) -> None:
-        """Start timing the steps. This does not communicate."""
-        self._saved_at = time.perf_counter()
+        """Schedule the first save. This does not communicate."""
+        self._frequency.begin(self.saved_step)
 
     def poll(self, step: int, has_batch: bool) -> None:
         """Learn of the other ranks' signals and failures, before a batch or after the last of an epoch.
@@ -151,7 +147,9 @@ class Saver:
         if self._is_supervised:
             report_step(step)
         self.awaited_step = step + 1
-        signals, batches, failures = self._poll.count(has_batch, self._store.failed)
+        has_elapsed = self._is_root and self._frequency.has_elapsed
+        signals, batches, failures, is_time = self._poll.count(has_batch, self._store.failed, has_elapsed)
+        self._frequency.is_time = bool(is_time)
         self.awaited_step = 0
         if 0 < batches < self._size:
             raise ArgumentError(
@@ -200,13 +198,6 @@ class Saver:
         except StorageError:
             if not is_last:
                 raise
-        began = time.perf_counter()
-        self._store.save_parts(step, shared, own, wait=is_last)
-        now = time.perf_counter()
-        if self._frequency.adapts:
-            step_time = (began - self._saved_at) / (step - self.saved_step)
-            least = max(SHORTEST, self._store.last.total if self._store.last else 0)
-            self._frequency.adapt(*self._store.comm.bcast((now - began, step_time, least)))
-        self._frequency.begin(step)
-        self._saved_at = now
+        with self._frequency.saving(step, self._store):
+            self._store.save_parts(step, shared, own, wait=is_last)
         self.saved_step = step

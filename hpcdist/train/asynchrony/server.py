@@ -6,6 +6,7 @@ through a `send` callback. Tests can therefore simulate any message order and an
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -192,7 +193,7 @@ class Server:
         self._recorder.take(Line(line_of(shard.number, shard.version, decision)))
         if self._is_complete(shard):
             return
-        if decision.merged and any(before < mark <= shard.seen for mark in self._marks):
+        if decision.merged and bisect(self._marks, before) < bisect(self._marks, shard.seen):
             self._recorder.take(shard.snapshot(last=False))
         for worker, number in decision.answered:
             update = waiting.pop((worker, number))

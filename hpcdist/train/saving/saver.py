@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import time
+import shutil
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from mpi4py import MPI
+
 from hpcdist.checkpoint import Store, committed
-from hpcdist.checkpoint.frequency import Frequency
+from hpcdist.checkpoint.fence import lock
 from hpcdist.checkpoint.layout import step_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.train.method import RunState
 from hpcdist.train.output.results import Results
+from hpcdist.train.setup import open_store
 from hpcdist.util.heartbeat import SECOND_CTRL_C
 from hpcdist.util.recorder import RECORDER, SAVING
 from hpcdist.util.stop_request import is_stop_requested
@@ -20,11 +24,12 @@ from hpcdist.util.stop_request import is_stop_requested
 if TYPE_CHECKING:
     from hpcdist.checkpoint.partner import PartnerCopies
 
-HOUR = 3600.0  # seconds
+TURNS = ".failed-ranks"  # the folder in whose lock the ranks of `save_alone` take turns
+LONGEST_SAVE = 3600.0  # seconds
 
 
 class Saver:
-    """Saves the state of a training run. The constructor and all methods except `failed` and `due` are collective.
+    """Saves the state of a training run. All but `failed`, `due` and `save_alone` is collective.
 
     Args:
         state: What is saved.
@@ -46,9 +51,7 @@ class Saver:
         self._saved_samples = state.samples_seen if self._newest >= step else 0
         self._copied = step - step % config.partner_every if copies else 0
         self._per_rank: dict[str, Any] = {}
-        self._frequency = Frequency(config.checkpoint_every, config.checkpoint_budget, config.checkpoint_mtbf * HOUR)
-        self._frequency.begin(step)
-        self._since = (step, time.perf_counter())  # step and time of the last save, or of the launch
+        state.frequency.begin(step)
 
     @property
     def failed(self) -> bool:
@@ -57,7 +60,7 @@ class Saver:
 
     def due(self) -> bool:
         """Return whether a checkpoint is scheduled after the current step."""
-        return self._frequency.due(self._state.completed_steps)
+        return self._state.frequency.due(self._state.completed_steps)
 
     @property
     def _is_saved(self) -> bool:
@@ -104,18 +107,39 @@ class Saver:
         if retries:
             with suppress(AgreedError):
                 self._store.wait()
-        self._prepare()
         state = self._state
-        began = time.perf_counter()
-        self._store.save(self._take_number(), state.shards() | self._per_rank, state.metadata(), wait=last)
-        self._measure(began)
+        with state.frequency.saving(state.completed_steps, self._store):
+            self._prepare()
+            self._store.save(self._take_number(), state.shards() | self._per_rank, state.metadata(), wait=last)
+
+    def save_alone(self) -> None:
+        """Save without the other ranks, which may be stuck. Of those that call this, only the first writes.
+
+        Raises:
+            AgreedError: If the state is not finite, or the save fails.
+            OSError: If this rank cannot use the directory.
+        """
+        state, directory = self._state, self._store.directory
+        if self._is_saved:
+            return
+        if self._results:
+            self._results.secure()
+        state.check_state(alone=True)
+        number = self._take_number()
+        (directory / TURNS).mkdir(exist_ok=True)
+        with lock(directory / TURNS, LONGEST_SAVE):
+            if all(step_of(path.name) != number for path in committed(directory)):
+                store = open_store(MPI.COMM_SELF, state.config, self._store.fence)
+                store.keep = sys.maxsize  # the earlier sums may have been wrong too
+                store.save(number, state.state_dict(), state.metadata(), wait=True)
+                store.close()
+        shutil.rmtree(directory / TURNS, ignore_errors=True)
 
     def _take_number(self) -> int:
         """Return the step that names the checkpoint of the current state, which counts as saved from now on."""
         state = self._state
         self._newest = max(state.completed_steps, self._newest + 1)  # an asynchronous run can end within a step
         self._saved_samples = state.samples_seen
-        self._frequency.begin(state.completed_steps)
         return self._newest
 
     def wait(self) -> None:
@@ -151,20 +175,6 @@ class Saver:
         self._state.check_state()
         on_all(self._state.comm, lambda: results.secure() if results else None)
 
-    def _measure(self, began: float) -> None:
-        """Record a checkpoint save that started at time `began`, and adapt the checkpoint interval to its cost.
-
-        Rank 0's timings are used, so that all ranks choose the same interval.
-        """
-        now = time.perf_counter()
-        earlier_step, since = self._since
-        step = self._state.completed_steps
-        if self._frequency.adapts and step > earlier_step:
-            least = self._store.last.total if self._store.last else 0.0
-            measured = (now - began, (began - since) / (step - earlier_step), least)
-            self._frequency.adapt(*self._state.comm.bcast(measured))
-        self._since = (step, now)
-
 
 class ShadowSaver(Saver):
     """The `Saver` of `--shadow`: the last rank writes the checkpoints alone, while the others go on training.
@@ -184,6 +194,7 @@ class ShadowSaver(Saver):
         """See `Saver.save`. This does not communicate."""
         state = self._state
         number = self._take_number()
+        state.frequency.begin(state.completed_steps)
         if state.comm.rank == state.comm.size - 1 and not self._error:
             try:
                 state.check_state(alone=True)

@@ -102,6 +102,7 @@ _EXPERTS = _only("model", "moe")
 _MODEL_PARALLEL = (*_all("pp", "ep"), _EXPERTS)
 _NOISE_SCALE = _only("policy", NOISE_SCALE_POLICY)
 _GROWING_BATCH = _only("policy", *GROWTHS, NOISE_SCALE_POLICY)
+_BY_TIME = _all("checkpoint_budget", "checkpoint_mtbf")
 _COLLECTIVE = (_only("checkpoint_layout", "collective"),)
 _SYNCHRONOUS_ONLY = (
     *_all("pp", "ep", "dp", "split", "shadow", "path", "algorithm", "segment", "selection"),
@@ -130,8 +131,9 @@ EXCLUSIONS = (
     ),
     Exclusion(Feature("reproducible"), _all("accumulate"), "use --micro-batches, which counts those of all ranks"),
     Exclusion(Feature("steps"), (_GROWING_BATCH,), "give the length of such a run with --epochs"),
-    Exclusion(Feature("checkpoint_budget"), _all("checkpoint_every")),
-    Exclusion(Feature("checkpoint_mtbf"), _all("checkpoint_every")),
+    Exclusion(Feature("codec"), _BY_TIME, "a save changes a codec's state, so give --checkpoint-every"),
+    *(Exclusion(feature, _all("checkpoint_every")) for feature in _BY_TIME),
+    Exclusion(Feature("checkpoint_only_at_end"), (Feature("checkpoint_every"), *_BY_TIME)),
     Exclusion(Feature("checkpoint_compression"), _COLLECTIVE, "use the shards or single layout"),
     Exclusion(Feature("checkpoint_rate"), _COLLECTIVE, "use the shards or single layout"),
 )

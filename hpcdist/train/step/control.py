@@ -17,7 +17,7 @@ from hpcdist.models.model import Tally
 from hpcdist.mpi.failures import revoke_with_parent
 
 # Indices into the buffer, which begins with a `Tally`. After `SCALARS` entries may come a flag per layer.
-LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, NEWS, REPORT, SCALARS = range(10)
+LOSS, CORRECT, WEIGHT, LABELLED, STOP, SQUARES, FAILED, NEWS, REPORT, SAVE, SCALARS = range(11)
 
 
 class Flags(NamedTuple):
@@ -28,12 +28,14 @@ class Flags(NamedTuple):
         failed: The gradient must not be applied. A rank may give this as a scalar on its GPU.
         news: An unreadable sample was left out, or the model has a new warning.
         report: It is time for a progress line.
+        save: It is time for a checkpoint.
     """
 
     stop: bool
     failed: bool
     news: bool
     report: bool
+    save: bool
 
 
 class Totals(NamedTuple):
@@ -77,7 +79,7 @@ class Control:
     def start(self, tally: Tally, local_squares: Any, flags: Flags, used: Collection[str]) -> None:
         """Start the all-reduce of this rank's values."""
         stop = self._alarm.relay(flags.stop) if self._alarm else flags.stop
-        numbers = [*tally, stop, local_squares, flags.failed, flags.news, flags.report]
+        numbers = [*tally, stop, local_squares, flags.failed, flags.news, flags.report, flags.save]
         numbers += map(used.__contains__, self._tracked)
         if self._gpu:
             self._upload(self._gpu, numbers)
@@ -104,7 +106,7 @@ class Control:
         sums = buffer.tolist()
         tally = Tally(sums[LOSS], sums[CORRECT], sums[WEIGHT], sums[LABELLED])
         unused = [*compress(self._tracked, map(not_, sums[SCALARS:]))]  # runs no Python for each layer
-        flags = Flags(sums[STOP] > 0, sums[FAILED] > 0, sums[NEWS] > 0, sums[REPORT] > 0)
+        flags = Flags(sums[STOP] > 0, sums[FAILED] > 0, sums[NEWS] > 0, sums[REPORT] > 0, sums[SAVE] > 0)
         return Totals(tally, sums[SQUARES], flags, unused)
 
     def close(self) -> None:

@@ -8,10 +8,9 @@ from support.training import own_code, rows, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.errors import AgreedError
-from hpcdist.optim.layers import layers_of
 from hpcdist.train.evaluate import _evaluate
 from hpcdist.train.pytorch.torch_model import TorchModel
-from hpcdist.train.step.health import GradientProbe
+from hpcdist.train.step.health import has_non_finite
 from hpcdist.util.user_code import load_seeded
 
 __all__ = ["cache", "shared"]  # fixtures
@@ -173,18 +172,20 @@ def test_a_failure_in_the_first_step_says_that_nothing_was_saved(shared, fault):
     assert len(raised.value.ranks) == 1
 
 
-def test_half_precision_skips_the_step_of_a_bad_sample_and_names_it(shared):
-    settings, code = prepare(shared, {"precision": "bfloat16"})
+@pytest.mark.parametrize("mode", [{}, {"codec": "topk:0.1"}, PRESET], ids=str)
+def test_half_precision_stops_at_a_bad_sample_too(shared, mode):
+    settings, code = prepare(shared, {"precision": "bfloat16"} | mode)
     code["FAULT"] = "nan"
-    assert [row.step for row in train(shared / "run", **settings) if not row.learning_rate] == [4]
-    assert any(f"in sample {code['BAD']} of the train set" in note for note in summary(shared / "run")["notes"])
+    code["COUNTS"] = mode is not PRESET
+    with pytest.raises(AgreedError, match=rf"in sample {code['BAD']} of the train set"):
+        train(shared / "run", **settings)
+    assert mode is PRESET or newest(shared / "run").step == 3
 
 
 def test_a_single_nan_anywhere_in_a_gradient_is_found():
     gradient = np.zeros(14, np.float32)
-    probe = GradientProbe(gradient, layers_of({"weight": (3, 4), "bias": (2,)}))
-    assert not probe.finds_non_finite(gradient)
-    assert all(probe.finds_non_finite(np.where(np.arange(14) == index, np.nan, gradient)) for index in range(14))
+    assert not has_non_finite(gradient)
+    assert all(has_non_finite(np.where(np.arange(14) == index, np.nan, gradient)) for index in range(14))
 
 
 def test_a_failure_displaces_no_checkpoint(shared):

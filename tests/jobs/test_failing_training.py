@@ -1,0 +1,60 @@
+"""Training keeps its last step if the user's all-reduce raises an exception, even if other ranks are stuck in it."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from hpcdist.checkpoint import committed, inspect, read
+
+CODE = """
+import os
+import numpy as np
+
+STEPS = [0]
+
+class Model:
+    parameters = {"w": np.zeros(4)}
+
+    def loss_and_gradients(self, weights, x, y):
+        STEPS[0] = np.round(-weights["w"][0] * 64) + 1
+        return 1.0, {"w": np.array([1.0, *x.mean(0)])}
+
+def data():
+    return [(x, x.sum()) for x in np.random.default_rng(0).normal(size=(600, 3))]
+
+def allreduce(comm, buffer):
+    if STEPS[0] == int(os.environ["STEP"]) and str(comm.rank) in os.environ["RANKS"]:
+        raise KeyError("a mistake")
+    buffer[...] = sum(comm.allgather(buffer))
+"""
+TRAIN = (
+    "train --model own.py:Model --data own.py:data --algorithm explicit:own.py:allreduce --steps 14 --batch 24 "
+    "--optimizer sgd --learning-rate 0.015625 --weight-decay 0 --warmup 0 --lr-schedule constant --resume auto --out"
+)
+
+
+def train(folder, out, ranks, step=-1, failing=""):
+    launch = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", sys.executable, "-m", "hpcdist"]
+    environment = os.environ | {"STEP": str(step), "RANKS": failing}
+    return subprocess.run(
+        [*launch, *TRAIN.split(), out], cwd=folder, env=environment, capture_output=True, text=True, check=False
+    )
+
+
+def result(out):
+    rows = [line.split(",")[:3] for line in (out / "log.csv").read_text().splitlines()]
+    return rows, read(inspect(committed(out / "checkpoints")[-1]))["parameters/w"].tolist()
+
+
+@pytest.mark.parametrize(("ranks", "step", "failing"), [(3, 7, "012"), (3, 13, "2"), (2, 11, "0"), (1, 7, "0")])
+def test_the_step_before_a_failed_all_reduce_is_saved(tmp_path, ranks, step, failing):
+    (tmp_path / "own.py").write_text(CODE)
+    failed = train(tmp_path, "failed", ranks, step, failing)
+    assert failed.returncode == 1, failed.stderr
+    assert f"step {step - 1} is saved for --resume auto" in " ".join(failed.stderr.split())
+    assert "KeyError" in failed.stderr
+    assert inspect(committed(tmp_path / "failed/checkpoints")[-1]).step == step - 1
+    assert train(tmp_path, "failed", ranks).returncode == train(tmp_path, "whole", ranks).returncode == 0
+    assert result(tmp_path / "failed") == result(tmp_path / "whole")
