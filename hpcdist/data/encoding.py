@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from hpcdist.data.conventions import ENCODING_FORMAT_KEY, FORMAT, check_format
 from hpcdist.data.labels import Task
+from hpcdist.data.sample_source import DataError
 from hpcdist.util import typed_json
 
 Kind = Literal["number", "date", "category"]
@@ -22,6 +23,11 @@ DAY = 86_400
 PERIODS = {DAY: "day", 7 * DAY: "week", 31_556_952: "year"}  # in seconds; the year is the Gregorian average
 BEFORE_2000 = "is read as before 2000"  # in the stored warning about a year of two digits
 OTHER = -1  # the code of a text that is not among a column's categories
+
+
+def are_other_units(first: str, second: str) -> bool:
+    """Return whether numbers with these signs cannot be compared. 5 may stand for $5, but 5% is also written 0.05."""
+    return first != second and (bool(first and second) or "%" in (first, second))
 
 
 def unit_factor(given: Unit, wanted: Unit) -> float:
@@ -118,6 +124,8 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
         width: The number of columns of the table, including those that are left out.
         split: How the test set was drawn.
         decimal: The decimal mark, or "" if the table did not show one.
+        dates: The order of day and month, "" if the table did not show one, or None if it is not recorded.
+        signs: The position and the sign of each column with a currency or percent sign; None if they are not recorded.
         text_encoding: The value of `--encoding`, by default "utf-8"; "" if it is unknown.
         literal: Whether the labels were read exactly as they are written (`--preprocess none`).
         mean: After `--standardise`, each feature is finally replaced by `(feature - mean) * scale`.
@@ -129,6 +137,8 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     width: int
     split: Split
     decimal: Literal["", ".", ","] = ""
+    dates: Literal["", "day-first", "month-first"] | None = None
+    signs: tuple[tuple[int, str], ...] | None = None
     text_encoding: str = ""
     literal: bool = False
     mean: tuple[float, ...] = ()
@@ -162,6 +172,22 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     def is_plain(self) -> bool:
         """Whether each feature is the number in a cell, apart from `--standardise`."""
         return all(column.is_plain for column in self.columns)
+
+    def check_signs(self, other: Encoding, where: str) -> None:
+        """Raise `DataError` if a column of the table `where`, which `other` describes, has another unit than here."""
+        if self.signs is None or other.signs is None:
+            return
+        signs, other_signs = dict(self.signs), dict(other.signs)
+        by_name = {each.name: each for each in other.columns if each.name}
+        pairs: list[tuple[Column | Label, Column | Label]] = [(self.label, other.label)]
+        pairs += [(own, by_name.get(own.name, each)) for own, each in zip(self.columns, other.columns, strict=False)]
+        for own, given in pairs:
+            sign, other_sign = signs.get(own.position, ""), other_signs.get(given.position, "")
+            if are_other_units(sign, other_sign):
+                raise DataError(
+                    f"{where}: column {given.name or given.position!r} has {other_sign or 'no sign'}, but had "
+                    f"{sign or 'no sign'} in training; convert the cells to the unit and the sign of training"
+                )
 
     def features(self) -> list[tuple[str, bool]]:
         """Return the name of each feature, and whether it is an indicator: 0 or 1."""

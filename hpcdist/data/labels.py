@@ -16,6 +16,8 @@ from typing import Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.data.sample_source import DataError
+
 Task = Literal["classification", "regression"]
 CLASSIFICATION: Final = "classification"
 REGRESSION: Final = "regression"
@@ -23,6 +25,8 @@ FEW = 20  # this many different numbers or texts may always be classes or catego
 LARGEST = 2**63  # integer labels must be smaller in magnitude
 LEAST_ROWS = 5  # per label, on average, for many different integers to be classes
 SHOWN = 5  # labels that a note quotes
+CLASS_NAME = re.compile(r".*(class|label|category|id)e?s?", re.IGNORECASE)
+NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?")
 EVENLY_FILLED = "holds classes, because its many different integers are about equally frequent (--task regression)"
 
 
@@ -47,6 +51,44 @@ def classes_of(labels: NDArray) -> tuple[NDArray[np.int64], list[str]]:
         return classes.astype(np.int64), []
     names = [name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in found.tolist()]
     return classes.astype(np.int64), names
+
+
+def require_classes(what: str, name: str, classes: NDArray, names: Sequence[str]) -> None:
+    """Raise `DataError` if labels for which no task was given may be a quantity, or numbers with stray text.
+
+    Args:
+        what: Where the labels come from, such as "t.csv: column 'price'".
+        name: The name of their column or array.
+        classes: The class of every sample.
+        names: The original label of each class; empty if the labels already were 0, 1, 2, ...
+    """
+    count, samples = len(names), len(classes)
+    text = [each for each in names if not NUMBER.fullmatch(each)]
+    if 0 < len(text) < count / 2 and len(text) <= max(2, count / 4):
+        raise DataError(
+            f"{what} mixes numbers with the text {quoted(text)}; correct those labels, or give --task "
+            f"{CLASSIFICATION} if they are classes too"
+        )
+    if CLASS_NAME.fullmatch(name) or list(names) == [str(number + 1) for number in range(count)]:
+        return
+    if text:
+        is_doubtful = count > max(FEW, samples / 2)
+        remedy = "choose other labels with --label"
+    else:
+        values = [float(each.replace(",", ".")) for each in names]
+        is_doubtful = is_quantity(count, samples, max(values) - min(values) >= count)
+        remedy = f"give --task {REGRESSION}"
+    if is_doubtful and not are_evenly_filled(rows_per_class(classes)):
+        raise DataError(
+            f"{what} has {count} different values in {samples} samples, as a quantity or an identifier does; {remedy}, "
+            f"or give --task {CLASSIFICATION} if each is a class"
+        )
+
+
+def spelling_warnings(names: Sequence[str]) -> list[str]:
+    """Return a warning if some classes look like typing errors."""
+    alike = look_alikes(names)
+    return [f"warning: separate classes differ only in case, spacing or punctuation: {quoted(alike)}"] if alike else []
 
 
 def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterator[str]:
