@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.data import labels
+from hpcdist.data.conventions import NO_VALIDATION
 from hpcdist.data.dataset import check_size
 from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
@@ -107,7 +108,11 @@ def read_npz(path: Path, task: Task | None = None) -> Source:
 
 def read_pair(samples: Path, label_file: Path, task: Task | None = None) -> Source:
     """Read samples and labels from two .npy or IDX files."""
-    return source_of(samples, {(ALL, "x"): _read_file(samples, "x"), (ALL, "y"): _read_file(label_file, "y")}, [], task)
+    x = _read_file(samples, "x")
+    y = _read_file(label_file, "y")
+    if x.ndim == 1 and x.dtype.kind != "f" and _is_array_valued(y):
+        raise DataError(f"{samples} has the shape of labels, {x.shape}; give the samples first, or save them as [n, 1]")
+    return source_of(samples, {(ALL, "x"): x, (ALL, "y"): y}, [], task)
 
 
 def read_folder(folder: Path, task: Task | None = None) -> Source:
@@ -161,6 +166,16 @@ def _by_shape(path: Path, arrays: list[NDArray]) -> tuple[dict[Key, NDArray], li
     raise DataError(f"{path} has unnamed arrays of shapes {shapes}; name them, as in np.savez(file, x=x, y=y)")
 
 
+def _words(name: str) -> list[str]:
+    words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
+    return [word for word in words if not re.fullmatch(r"idx\d|ubyte|gz|npy|\w*mnist|fashion|set", word)]
+
+
+def meaning(name: str) -> tuple[str, ...]:
+    """Return what an array's name states apart from its split: x_train and test/images have the same meaning."""
+    return tuple(ROLES.get(word, word) for word in _words(name) if word not in PARTS)
+
+
 def choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
     """Choose the arrays that hold samples and labels, by names such as x_train.
 
@@ -168,8 +183,7 @@ def choose(path: Path, names: list[str]) -> tuple[dict[Key, str], list[str]]:
     """
     found: dict[Key, list[str]] = {}
     for name in names:
-        words = re.findall(r"[a-z0-9]+", re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
-        words = [word for word in words if not re.fullmatch(r"idx\d|ubyte|gz|npy|\w*mnist|fashion|set", word)]
+        words = _words(name)
         roles, parts = [ROLES[w] for w in words if w in ROLES], [PARTS[w] for w in words if w in PARTS]
         if len(roles) == 1 and len(words) == 1 + len(parts) <= 2:
             found.setdefault((parts[0] if parts else ALL, roles[0]), []).append(name)
@@ -275,10 +289,9 @@ def source_of(
     task: Task | None,
     in_file: Mapping[Key, str] | None = None,
 ) -> Source:
-    """Validate the arrays, and return them as a source. An unusable validation set is left out with a warning.
+    """Validate the arrays, and return them as a source. Values in a file are checked only when they are used.
 
-    It is no error because training does not need it, and it never changes the training or the test set. The values of
-    those two are checked only when they are used, if they are in a file, so that it is read once.
+    An unusable validation set is left out with a note, as stored runs need it; see `matching.require_validation_set`.
     """
     in_file = in_file or {key: key[1] for key in arrays}  # the names of the arrays in messages
     needed = {key: each for key, each in arrays.items() if key[0] != VALIDATION}
@@ -296,7 +309,7 @@ def source_of(
         if task == CLASSIFICATION and _has_new_classes(whole, source):
             raise DataError("it has labels that the training and test sets lack")
     except DataError as error:
-        return replace(source, notes=[*source.notes, f"warning: the validation set is not used: {error}"])
+        return replace(source, notes=[*source.notes, f"{NO_VALIDATION}: {error}"])
     return replace(whole, notes=source.notes)
 
 
@@ -332,7 +345,7 @@ def _combined(
             for part in parts
         }
         return Source({part: (samples[part], targets[part]) for part in parts}, notes=notes)
-    given = [_labels(what[part, "y"], arrays[part, "y"], samples[part].shape, in_file[part, "x"]) for part in parts]
+    given = [_labels(what[part, "y"], arrays[part, "y"], arrays[part, "x"].shape, in_file[part, "x"]) for part in parts]
     if any(math.prod(arrays[part, "y"].shape) > samples[part].shape[0] for part in parts):
         notes = [*notes, "the labels are one-hot; the position of the 1 is the class"]
     y, names = np.concatenate(given), list[str]()
@@ -347,18 +360,25 @@ def _combined(
         ]
     else:
         y, names = labels.classes_of(y.astype(np.int64) if y.dtype.kind == "f" and are_whole else y)
-        notes = [
-            *notes,
-            *labels.warnings(label, y, names, f"check that {label} holds classes, or give --task {REGRESSION}"),
-        ]
+        if not task:
+            labels.require_classes(f"{path}: {label}", label, y, names)
+        notes = [*notes, *labels.spelling_warnings(names)]
     by_part = np.split(y, np.cumsum([len(each) for each in given])[:-1])
     return Source({part: (samples[part], y) for part, y in zip(parts, by_part, strict=True)}, names, notes)
 
 
 def _samples(what: str, x: NDArray, may_be_complex: bool) -> NDArray | Stream:
-    if x.ndim < 2 or x.dtype.kind not in ("bfiuc" if may_be_complex else "bfiu") or 0 in x.shape:
+    if not x.ndim or x.dtype.kind not in ("bfiuc" if may_be_complex else "bfiu") or 0 in x.shape:
         raise DataError(f"{what} is {x.dtype} {x.shape}; samples must be real numbers with shape [n, ...]")
-    return _checked(what, x.view(np.uint8) if x.dtype.kind == "b" else x, "samples")
+    checked = _checked(what, x.view(np.uint8) if x.dtype.kind == "b" else x, "samples")
+    if x.ndim > 1:
+        return checked
+    return Stream(
+        (len(x), 1),
+        checked.dtype,
+        lambda: (block[:, np.newaxis] for block in blocks_of(checked)),
+        rows=lambda rows: checked[rows][:, np.newaxis],
+    )
 
 
 def _checked(what: str, values: Any, role: str) -> NDArray | Stream:

@@ -21,12 +21,13 @@ FORMAT = 4
 FORMAT_KEY = "reading_rules"
 ENCODING_FORMAT_KEY = "rules"
 
-# Phrases by which the stored notes of an import record how it has read an HDF5 source. They never change.
+# Phrases by which the stored notes of an import record how it has read its source. They never change.
 FROM_HDF5 = "(--samples, --label)"
 MARKED = "_FillValue, missing_value or the valid range"
 UNPACKED = "with its scale_factor and add_offset"
 LEFT_PACKED = "without its scale_factor and add_offset"
 UNSIGNED = "according to _Unsigned"
+NO_VALIDATION = "warning: the validation set is not used"
 
 
 def check_format(number: Any, where: str) -> None:

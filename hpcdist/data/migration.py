@@ -76,14 +76,14 @@ def possible_readings(trained: Mapping[str, Any], options: TableOptions) -> Iter
         earlier = tuple(dict.fromkeys((*options.conventions, *BEFORE_SPREADSHEETS)))
         choices += [earlier, (*earlier, TOTALS_AS_SAMPLES)]
     for choice in dict.fromkeys(choices):
-        yield replace(options, encoding=options.encoding or GUESSED_ENCODING, conventions=choice)
+        yield replace(options, encoding=options.encoding or GUESSED_ENCODING, conventions=choice, lenient=True)
 
 
 def why_digest_may_differ(metadata: Mapping[str, Any], name: str) -> str:
     """Return a sentence to append to a message if the run's unchanged source `name` may give other samples now."""
     if FORMER_RULES not in metadata["data"]:
         return ""
-    if not (needs_import(GivenPath(name)) or is_foreign_hdf5(GivenPath(name))):
+    if not (needs_import(GivenPath(name)) or is_foreign_hdf5(GivenPath(name), metadata)):
         return ""
     return ". The release that began the run may have taken other rows for the header, or read some cells differently"
 

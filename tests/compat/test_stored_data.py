@@ -51,6 +51,7 @@ def train_as(release, data):
         facts = manifest.facts
         del facts["methods"]
         facts["data"].pop("conventions", None)
+        facts["data"].pop("origin", None)
         for name in ("encoding", *ABSENT_SETTINGS[release]):
             del facts["configuration"][name]
         encoding = facts["data"].get("encoding", {})
@@ -115,16 +116,18 @@ def test_underscores_stay_within_numbers(release):
 
 
 @pytest.mark.parametrize("first_column", ["names", "categories"])
-def test_a_row_of_totals_stays_a_sample(first_column):
+def test_a_row_of_totals_stays_a_sample(first_column, monkeypatch):
     names = [f"shop{row if first_column == 'names' else row % 3}" for row in range(60)]
     lines = ["shop,a,y", *(f"{name},{row % 7},{row / 8}" for row, name in enumerate(names))]
     write("t.csv", *lines, "last,174,221.25" if first_column == "names" else "Total,174,221.25")
-    if first_column == "categories":
-        hpcdist("data import t.csv -o t.h5 --categorical 0")
-    expected = train_as("0.4.0", "t.csv" if first_column == "names" else "t.h5")
+    with monkeypatch.context() as patch:
+        patch.setattr("hpcdist.data.tables.samples._refuse_totals", lambda *_: None)
+        if first_column == "categories":
+            hpcdist("data import t.csv -o t.h5 --categorical 0")
+        expected = train_as("0.4.0", "t.csv" if first_column == "names" else "t.h5")
     write("t.csv", *lines, "Total,174,221.25")
     assert_keeps_meaning(expected, "t.csv")
-    write("other.csv", *lines[:11], "Total,24,5.625")
+    write("other.csv", lines[0], *(f"{line}1" for line in lines[1:11]), "Total,24,5.625")
     assert first_column == "categories" or scores("--data other.csv")[0] == 10
 
 
@@ -171,17 +174,16 @@ def test_a_model_of_packed_numbers_gets_packed_numbers(is_stored):
     else:
         hpcdist(f"{TRAIN} --data raw.h5")
     assert_keeps_meaning(scores(), "d.nc")
-    assert "the same packing" in hpcdist("evaluate run --data d.nc")
     assert "give its source" in hpcdist("evaluate run --data decoded.h5", code=1)
+    with h5py.File("d.nc", "r+") as file:
+        file["x"][:] += 200
+    assert "packing that is not recorded" in hpcdist("evaluate run --data d.nc", code=1)
 
 
-def test_a_model_of_decoded_values_doubts_a_raw_import():
+def test_a_model_of_decoded_values_refuses_a_raw_import():
     write_packed_source_and_raw_import()
     hpcdist(f"{TRAIN} --data decoded.h5")
-    assert "has not decoded packed" in hpcdist("evaluate run --data raw.h5")
-    with h5py.File("raw.h5", "r+") as file:
-        file.attrs["import_notes"] = [*file.attrs["import_notes"], "read x without its scale_factor and add_offset"]
-    assert "holds packed numbers" in hpcdist("evaluate run --data raw.h5", code=1)
+    assert "import its source again" in hpcdist("evaluate run --data raw.h5", code=1)
 
 
 def test_a_model_of_arrays_gets_decoded_values():

@@ -138,7 +138,7 @@ def test_file_of_the_wrong_format_is_named_in_the_error(tmp_path):
     [
         ({"a": np.ones(3)}, "has a; it must have x and y"),
         ({"x": np.ones((4, 2)), "y": np.arange(3)}, "y is (3,), but x is (4, 2)"),
-        ({"x": np.ones(4), "y": np.arange(4)}, "x is float64 (4,)"),
+        ({"x": np.ones((4, 0)), "y": np.arange(4)}, "x is float64 (4, 0)"),
         ({"x": np.array([[1, 2], [3, np.inf]]), "y": np.arange(2)}, "x[1, 1] is inf"),
         ({"x": np.ones((4, 2)), "y": np.array([0, 1, np.nan, 0])}, "y[2] is nan"),
         ({"x": np.ones((2, 2)), "y": np.array([0, 1])}, "0.2 of 2 samples"),

@@ -60,11 +60,9 @@ def test_a_validation_set_is_read_and_changes_no_digest(names, others):
 
 
 @pytest.mark.parametrize(("x", "y"), [(X[25:], Y[25:] + 1), (X[25:, :1], Y[25:]), (X[25:], Y[25:] / 2)])
-def test_an_unusable_validation_set_is_left_out_with_a_warning(x, y):
-    assert "warning: the validation set is not used" in imported(**PARTS, x_val=x, y_val=y)
-    with opened() as found:
-        assert "validation" not in found.sizes
-        assert found.digest == digest(**PARTS)
+def test_an_unusable_validation_set_is_refused(x, y):
+    assert "the validation set is unusable" in imported(**PARTS, x_val=x, y_val=y, code=1)
+    assert not Path("d.h5").exists()
 
 
 def test_the_validation_set_of_an_hdf5_file_is_checked():

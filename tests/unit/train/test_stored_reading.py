@@ -86,7 +86,7 @@ def test_the_text_encoding_needs_a_codec_and_a_table():
 def test_a_model_of_arrays_takes_the_plain_numbers_of_a_table():
     x = np.column_stack([1e9 + 64 * np.arange(60), np.arange(60) % 7]).astype(np.float32)
     y = np.arange(60) % 2
-    np.savez("train", x=x, y=y)
+    np.savez("train", x=x[20:], y=y[20:])
     np.savez("test", x=x[:20], y=y[:20])
     np.savetxt("test.csv", np.column_stack([x, y])[:20], "%d", ",")
     hpcdist(f"{TRAIN} --data train.npz")
@@ -97,7 +97,7 @@ def test_a_model_of_arrays_takes_the_plain_numbers_of_a_table():
 
 def test_durations_are_converted_to_the_unit_of_training():
     for name, unit, rows in [("train", "ms", 90), ("ms", "ms", 30), ("ns", "ns", 30)]:
-        waits = pa.array(np.arange(rows) * 7 + 9, pa.duration("s")).cast(pa.duration(unit))
+        waits = pa.array(np.arange(rows) * 7 + rows, pa.duration("s")).cast(pa.duration(unit))
         pa.parquet.write_table(pa.table({"wait": waits, "y": waits}), f"{name}.parquet")
         hpcdist(f"data import {name}.parquet -o {name}.h5")
     hpcdist(f"{TRAIN} --data train.parquet")
@@ -152,7 +152,7 @@ def test_evaluation_reads_the_datasets_of_training():
     write_netcdf("d.nc", temp=temp, rain=temp[:, 0], wind=temp[:, 1])
     write_netcdf("wind.nc", temp=temp, wind=temp[:, 1])
     write_netcdf("none.nc", temp=temp)
-    assert "run hpcdist data import first" in hpcdist(f"{TRAIN} --data d.nc", code=1)
+    assert "`hpcdist data import d.nc -o NEW.h5`" in hpcdist(f"{TRAIN} --data d.nc", code=1)
     assert "run `hpcdist data import d.nc" in hpcdist(f"{TRAIN} --data d.nc --label rain", code=2)
     assert "rain is a target" in hpcdist("data import d.nc -o d.h5 --label rain")
     hpcdist(f"{TRAIN} --data d.h5")
@@ -161,11 +161,10 @@ def test_evaluation_reads_the_datasets_of_training():
     assert "has temp [60, 2], x [60]; name" in hpcdist("data import none.nc -o none.h5", code=1)
 
 
-def test_a_named_label_that_loses_to_a_last_text_column_gets_a_warning():
+def test_a_named_label_beside_a_last_text_column_needs_the_flag():
     write("t.csv", "target,a,town", *(f"{row / 8},{row % 7},{'AB'[row % 2]}" for row in range(40)))
-    output = hpcdist(f"{TRAIN} --data t.csv")
-    assert "labels are in column 'town'" in output
-    assert re.search("warning: column 'target' .* --label target", output)
+    refusal = hpcdist(f"{TRAIN} --data t.csv", code=1)
+    assert refusal.endswith("give --label target or --label town\n")
 
 
 @pytest.mark.parametrize("indexed", [0, 1])

@@ -13,7 +13,8 @@ from mpi4py import MPI
 from train_commands import folder, hpcdist
 
 from hpcdist import checkpoint
-from hpcdist.data.dataset import store
+from hpcdist.data.dataset import Dataset, store
+from hpcdist.data.validation import validate_all
 from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
 from hpcdist.train.settings.config import Config
 
@@ -131,12 +132,16 @@ def test_a_checkpoint_without_an_encoding_gets_the_samples_of_its_release(labels
     tested = np.isin(np.arange(50), np.random.default_rng(1).permutation(50)[:10])
     x, y = np.float32(times)[:, np.newaxis], np.arange(50)
     store(Path("old.h5"), train=(x[~tested], y[~tested]), test=(x[tested], y[tested]), classes=50)
-    with open_data(COMM, Config(data="old.h5")) as old:
+    with Dataset(Path("old.h5")) as old:
+        validate_all(old)
         stored = data_metadata(old)
     for _ in range(2):  # the checkpoint of the resumed run must resume too
         with open_data(COMM, Config(data="t.csv"), stored=stored) as data:
             assert data.digest == old.digest
             stored = data_metadata(data)
-    with open_data(COMM, Config(data="t.csv")) as new, h5py.File(new.path, locking=False) as file:
+    with (
+        open_data(COMM, Config(data="t.csv", task="classification")) as new,
+        h5py.File(new.path, locking=False) as file,
+    ):
         assert new.digest != old.digest
         assert file.attrs["hpcdist_format"] == 2

@@ -1,0 +1,200 @@
+"""A test score comes from samples that the model has not learned, read as in training."""
+
+import re
+import shutil
+from pathlib import Path
+
+import h5py
+import numpy as np
+import pytest
+from support.training import summary
+from train_commands import folder, hpcdist  # noqa: F401
+
+from hpcdist.data.command import import_
+from hpcdist.train.command import train
+
+TRAIN = "train --model softmax --epochs 1 --warmup 2 --learning-rate 0.05 --data"
+LEARNED = "was trained on samples"
+X = np.random.default_rng(0).normal(size=(200, 3)).astype(np.float32)
+Y = X.argmax(1)
+
+
+def save(name, x=X, y=Y, names=("fields", "kind")):
+    if name.endswith(".csv"):
+        np.savetxt(name, np.column_stack([x, y]), "%.9g", ",", header="a,b,c,label", comments="")
+    elif name.endswith(".npz"):
+        np.savez(name, x=x, y=y)
+    else:
+        with h5py.File(name, "w") as file:
+            file.update(zip(names, (x, y), strict=True))
+
+
+def scores(data):
+    found = re.search(r"on (\d+) samples.*test loss ([\d.]+\d)", hpcdist(f"evaluate run --data {data}"))
+    return int(found[1]), float(found[2])
+
+
+def own_scores(samples):
+    return samples, pytest.approx(summary()["test_loss"], abs=1e-4)
+
+
+@pytest.mark.parametrize("flags", ["--test 0.25", "--test 0.25 --seed 7 --standardise"])
+@pytest.mark.parametrize("suffix", [".npz", ".nc", ".csv"])
+def test_the_training_source_keeps_its_split_under_any_name(suffix, flags):
+    save(f"d{suffix}")
+    hpcdist(f"data import d{suffix} -o d.h5 {flags}")
+    hpcdist(f"{TRAIN} d.h5 --validation 0.1")
+    Path("d.h5").unlink()
+    shutil.move(f"d{suffix}", f"renamed{suffix}")
+    assert scores(f"renamed{suffix}") == own_scores(50)
+
+
+def test_a_pair_of_arrays_keeps_its_split_in_another_form():
+    Path("pair").mkdir()
+    np.save("pair/x", X)
+    np.save("pair/y", Y)
+    hpcdist("data import pair/x.npy pair/y.npy -o d.h5 --test 0.3 --seed 2")
+    hpcdist(f"{TRAIN} d.h5")
+    save("d.npz")
+    assert scores("pair") == scores("d.npz") == own_scores(60)
+    save("other.npz", -X, Y)
+    assert scores("other.npz")[0] == 200
+
+
+@pytest.mark.parametrize("suffix", [".npz", ".csv"])
+def test_the_record_reveals_another_split_and_the_training_file_of_two(suffix):
+    save(f"d{suffix}", X[:160], Y[:160])
+    save(f"test{suffix}", X[160:], Y[160:])
+    hpcdist(f"data import d{suffix} test{suffix} -o both.h5")
+    hpcdist(f"{TRAIN} both.h5")
+    Path("both.h5").unlink()
+    assert scores(f"test{suffix}") == own_scores(40)
+    assert LEARNED in hpcdist(f"evaluate run --data d{suffix}", code=1)
+    assert "holds the training samples" in hpcdist(f"data import d{suffix} d{suffix} -o twice.h5", code=1)
+    hpcdist(f"{TRAIN} d{suffix} --out drawn")
+    shutil.rmtree("cache")
+    for flags, code in {"--seed 2": 1, "--test 0.21": 1, "--test 0.1": 0}.items():
+        hpcdist(f"data import d{suffix} -o again.h5 --force {flags}")
+        assert (LEARNED in hpcdist("evaluate drawn --data again.h5", code=code)) == bool(code)
+
+
+def test_the_training_file_reveals_its_samples_without_a_record():
+    save("d.npz")
+    hpcdist("data import d.npz -o d.h5 --test 0.25")
+    with h5py.File("d.h5", "r+") as file:  # as 0.11.0 wrote it
+        del file.attrs["origin"]
+    hpcdist(f"{TRAIN} d.h5")
+    save("reversed.csv", X[::-1], Y[::-1])
+    save("longer.npz", np.vstack([X, X + 1, X + 2]), np.tile(Y, 3))
+    hpcdist("data import d.npz -o again.h5 --seed 2")
+    for name in ("d.npz", "reversed.csv", "longer.npz", "again.h5"):
+        assert LEARNED in hpcdist(f"evaluate run --data {name}", code=1)
+    save("other.npz", np.vstack([X[:10], X + 1]), np.r_[Y[:10], Y])
+    assert "warning" not in hpcdist("evaluate run --data other.npz")
+    Path("d.h5").unlink()
+    assert "was not checked for training samples" in hpcdist("evaluate run --data d.npz")
+
+
+def test_samples_that_repeat_by_chance_are_tested():
+    for name, x in zip(("d.npz", "other.npz"), np.random.default_rng(0).integers(2, size=(2, 200, 8)), strict=True):
+        save(name, x, x[:, 0])
+    hpcdist(f"{TRAIN} d.npz")
+    assert scores("other.npz")[0] == 200
+
+
+@pytest.mark.parametrize("split", ["test", "validation"])
+def test_labels_that_training_lacks_are_refused(split):
+    arrays = {f"{part}/{role}": each for part in ("train", "test", "validation") for role, each in (("x", X), ("y", Y))}
+    with h5py.File("ready.h5", "w") as file:
+        file.update(arrays | {f"{split}/y": Y + 2})
+        file.attrs["classes"] = 5
+    for command in (TRAIN, "data check"):
+        refusal = hpcdist(f"{command} ready.h5", code=1)
+        assert (
+            f"{(Y > 0).sum()} of the 200 {split} samples have labels that no training sample has: '3', '4'" in refusal
+        )
+
+
+def test_only_a_majority_of_new_labels_is_refused():
+    names = np.array(["a", "b", "c", "a."])
+    np.savez("d", x_train=X, y_train=names[Y], x_test=-X[:4], y_test=names[[3, 3, 3, 0]])
+    for command in (TRAIN, "data import -o d.h5"):
+        assert "has: 'a.'; write them as" in hpcdist(f"{command} d.npz", code=1)
+    assert not Path("d.h5").exists()
+    np.savez("d", x_train=X, y_train=names[Y], x_test=-X[:4], y_test=names[[3, 3, 1, 0]])
+    hpcdist(f"{TRAIN} d.npz")
+
+
+def test_a_new_run_needs_its_validation_set_and_a_stored_one_does_not():
+    save("d.npz")
+    hpcdist(f"{TRAIN} d.npz")
+    np.savez("d", x=X, y=Y, x_val=X[:9], y_val=Y[:8])
+    assert scores("d.npz") == own_scores(40)
+    assert "resumed from" in hpcdist("train --resume auto --epochs 2")
+    assert "the validation set is unusable" in hpcdist(f"{TRAIN} d.npz --out new", code=1)
+
+
+def test_datasets_may_differ_from_those_of_training_only_in_their_split():
+    save("d.nc", names=("train_fields", "train_kind"))
+    save("test.nc", -X, names=("test/fields", "test/kind"))
+    save("wind.nc", -X, names=("wind", "region"))
+    hpcdist(f"{TRAIN} d.nc")
+    assert scores("test.nc")[0] == 200
+    for command in ("evaluate run --data", "data import -o d.h5 d.nc"):
+        assert "has wind, region in place of" in hpcdist(f"{command} wind.nc", code=1)
+    hpcdist("data import wind.nc -o named.h5 --samples wind --label region")
+    assert scores("named.h5")[0] == 40
+
+
+@pytest.mark.parametrize(("old", "new"), [("b", "age"), ("label", "class")])
+def test_an_import_with_another_column_is_refused(old, new):
+    save("d.csv")
+    hpcdist(f"{TRAIN} d.csv")
+    save("other.csv", -X)
+    Path("other.csv").write_text(Path("other.csv").read_text().replace(f",{old}", f",{new}"))
+    hpcdist("data import other.csv -o other.h5")
+    assert f"column {new!r} where the training data had {old!r}" in hpcdist("evaluate run --data other.h5", code=1)
+
+
+def test_arrays_that_were_standardised_separately_are_refused():
+    for name, x in {"d": X, "other": X + 1}.items():
+        save(f"{name}.npz", x)
+        hpcdist(f"data import {name}.npz -o {name}.h5 --standardise")
+    hpcdist(f"{TRAIN} d.h5")
+    for name in ("other.h5", "other.npz"):
+        assert "are scaled differently" in hpcdist(f"evaluate run --data {name}", code=1)
+
+
+@pytest.mark.parametrize("name", ["d.npz", "d.nc"])
+def test_one_feature_per_sample_is_a_column(name):
+    save("column.npz", 100 * X[:, :1], 3 * X[:, 0])
+    hpcdist(f"{TRAIN} column.npz --out column")
+    save(name, 100 * X[:, 0], 3 * X[:, 0], "xy")
+    hpcdist(f"{TRAIN} {name}")
+    hpcdist("checkpoint compare column/checkpoints run/checkpoints")
+    assert scores(name) == own_scores(40)
+    hpcdist("checkpoint export run/checkpoints model.npz")
+    assert np.load("model.npz")["parameters/weight"].shape == (1, 1)
+
+
+def test_one_feature_is_unpacked_and_not_taken_for_labels():
+    save("d.nc", np.arange(200, dtype=np.int16), X[:, 0])
+    with h5py.File("d.nc", "r+") as file:
+        file["fields"].attrs["scale_factor"] = 0.5
+    hpcdist("data import d.nc -o d.h5 --label kind")
+    with h5py.File("d.h5") as file:
+        assert sorted([*file["train/x"][:, 0], *file["test/x"][:, 0]]) == [*np.arange(200) / 2]
+    np.save("x", X)
+    np.save("y", Y)
+    assert "give the samples first" in hpcdist("data import y.npy x.npy -o swapped.h5", code=1)
+
+
+def test_train_points_to_the_import_for_its_flags():
+    own, others = (
+        {flag for each in command.params for flag in each.opts + each.secondary_opts} for command in (train, import_)
+    )
+    for flag in {flag for flag in others if flag.startswith("--")} - own - {"--force"}:
+        assert "hpcdist data import" in hpcdist(f"train {flag}", code=2)
+    save("d.nc", X[:, 0], X[:, 1])
+    refusal = hpcdist(f"{TRAIN} d.nc --task regression", code=1)
+    assert "`hpcdist data import d.nc --task regression -o NEW.h5`" in refusal
