@@ -81,13 +81,15 @@ def is_flat(sample: Any) -> bool:
     return True
 
 
-def has_inner_parts(sample: Any) -> bool:
-    """Return whether a flat sample contains a dict, which `stacked` leaves out, or parts that it joins in one array."""
-    parts = [*sample.values()] if isinstance(sample, Mapping) else sample
-    return isinstance(parts, tuple | list) and any(
-        isinstance(part, Mapping | tuple) or (isinstance(part, list) and any(hasattr(each, "shape") for each in part))
-        for part in parts
-    )
+def inner_parts(sample: Any) -> set[Any]:
+    """Return the keys or places where a flat sample has a dict, which `stacked` leaves out, or parts that it joins."""
+    parts = sample.items() if isinstance(sample, Mapping) else enumerate(sample) if _is_sequence(sample) else ()
+    return {
+        key
+        for key, part in parts
+        if isinstance(part, Mapping | tuple)
+        or (isinstance(part, list) and any(hasattr(each, "shape") for each in part))
+    }
 
 
 def nested(samples: Sequence[Any], pad: bool = False) -> tuple[Any, NDArray]:

@@ -59,11 +59,13 @@ class SampleSource(ABC):
         is_regression: Whether the labels are real-valued targets. `classes` is then 1.
         classes: Number of classes. Unless a file states it, it is 0 until the samples have been validated.
         notes: Messages for the user about the data.
+        objections: Why the test scores would be misleading. They refuse a new run.
         skipped: Why `read` has left out a sample, by its split and index. A file has no such samples.
         block: Adjacent training samples that the run takes into a window together; 1 for a full shuffle.
         window: Number of such blocks whose samples are shuffled together.
-        file_windows: `block` and `window` for the file itself. If its decompressed samples exceed the chunk cache, a
-            block is a chunk's rows, and a window fits into the cache.
+        file_windows: The `block` and `window` of a stored run that has recorded none. Earlier releases shuffled a large
+            compressed file in windows that fit into the chunk cache.
+        shuffle_refusal: Why a full shuffle would be too slow, and the remedy; otherwise "".
         target_scaling: The scaling that is applied to real-valued targets when they are read, or None.
     """
 
@@ -76,10 +78,12 @@ class SampleSource(ABC):
     is_regression = False
     classes: int
     notes: list[str]
+    objections: tuple[str, ...] = ()
     skipped: dict[tuple[str, int], str]
     block = 1
     window = 1
     file_windows = (1, 1)
+    shuffle_refusal = ""
     target_scaling: Scaling | None = None
     _held: Mapping[str, np.ndarray] = MappingProxyType({})  # after `hold_out`: the training samples in each split
 

@@ -69,7 +69,6 @@ def test_a_preset_sends_one_bit_and_learns(shared):
         ({"codec": "topk", "warmup": 15}, "the codec topk never starts: its first step is 31"),
         ({"codec": "onebit", "momentum": 0.9}, "at a momentum of 0.9"),
         ({"policy": "one-cycle", "optimizer": "sgd"}, "also for sgd"),
-        ({"preset": "server", "rules": "rate=0.5"}, "the rule rate=0.5 has no effect"),
     ],
 )
 def test_a_setting_that_does_not_do_what_it_says_draws_a_warning(shared, settings, warning):

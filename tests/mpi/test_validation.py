@@ -44,6 +44,9 @@ def errors(outputs, targets):
     assert len(outputs) in (31, 17)
     return (outputs.argmax(1) != targets).sum()
 
+def count(outputs, targets):
+    return len(targets)
+
 def failing(outputs, targets):
     return outputs
 """
@@ -145,3 +148,12 @@ def test_tensorboard_curves_have_each_step_once_after_a_resume(shared, own):
             curves.setdefault(value.tag, []).append((event.step, value.simple_value))
     assert curves["train/loss"] == [(row.step, np.float32(row.loss)) for row in log]
     assert curves["validation/loss"] == [(row.step, np.float32(row.validation_loss)) for row in log if row.scores]
+
+
+def test_the_test_set_selects_no_checkpoint(shared, own):
+    settings = own(data="prices", metric="count")
+    assert train(shared / "reported", **settings)[-1].test_metric == 50
+    assert not (shared / "reported/best").exists()
+    with pytest.raises(AgreedError, match="add --validation"):
+        train(shared / "refused", **settings | {"metric": "loss"})
+    assert not (shared / "refused").exists()

@@ -98,7 +98,7 @@ def rules_of(preset: str, changes: str = "", codec: str = "") -> Rules:
     """
     if preset not in PRESETS:
         raise ValueError(f"unknown preset {preset!r}; choose from {', '.join(PRESETS)}")
-    given = dict(_parse_override(each) for each in changes.split(",") if each)
+    given = _parse_overrides(changes)
     if codec.partition(":")[0] == "topk":
         given.setdefault("momentum", 0.0)
     rules = replace(PRESETS[preset], **given)
@@ -107,22 +107,33 @@ def rules_of(preset: str, changes: str = "", codec: str = "") -> Rules:
     return rules
 
 
-def rule_warnings(preset: str, changes: str) -> Iterator[str]:
-    """Yield a warning for each of the overrides `changes` that has no effect, or another than it names."""
-    rules = rules_of(preset, changes)
+def rule_objections(preset: str, changes: str, codec: str, worker_ranks: int) -> Iterator[str]:
+    """Yield a message for each of the overrides `changes` that has no effect, or another than it names."""
+    rules = rules_of(preset, changes, codec)
+    given = _parse_overrides(changes)
     reasons = _inactive_rules(rules)
     if rules.overlap < 0:
         reasons["mix"] = "with overlap=-1"
     if rules.quorum == 1:
         reasons |= dict.fromkeys(("grace", "deviations"), "with quorum=1")
-        reasons |= dict.fromkeys(("staleness", "ahead", "of", "fade"), "with quorum=1, unless a worker times out")
-    changed = [name for name, value in asdict(rules).items() if value != getattr(PRESETS[preset], name)]
+    if rules.clients and 0 < rules.round < worker_ranks and "round" in given:
+        yield f"the rule round={rules.round} needs at most that many worker ranks, got {worker_ranks}; use fewer ranks"
+    changed = [name for name, value in given.items() if value != getattr(PRESETS[preset], name)]
     for name in changed:
         if name in reasons:
-            yield f"warning: the rule {name}={_text(getattr(rules, name))} has no effect {reasons[name]}"
-    if rules.sends == CHANGES and "outer" in changed and (rules.outer == "sgd") == (rules.momentum > 0):
-        effect = "SGD with momentum" if rules.momentum else "plain SGD"
-        yield f"warning: the rule outer={rules.outer} runs {effect}, because of momentum={rules.momentum:g}"
+            yield f"the rule {name}={_text(given[name])} has no effect {reasons[name]}; remove it from --rules"
+    inherits_momentum = rules.sends == CHANGES and "outer" in changed and "momentum" not in given
+    if inherits_momentum and (rules.outer == "sgd") == (rules.momentum > 0):
+        wanted = 0 if rules.momentum else DILOCO.momentum
+        yield f"the rule outer={rules.outer} would have momentum={rules.momentum:g}; add the rule momentum={wanted}"
+
+
+def rule_warnings(preset: str, changes: str) -> list[str]:
+    return []
+
+
+def _parse_overrides(changes: str) -> dict[str, Any]:
+    return dict(_parse_override(each) for each in changes.split(",") if each)
 
 
 def _parse_override(text: str) -> tuple[str, Any]:

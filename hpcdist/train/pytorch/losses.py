@@ -169,15 +169,15 @@ def _target(call: Call) -> Tensor:
     return call.target
 
 
-def _classified(logits: Tensor, y: Tensor, on_host: np.ndarray | None = None) -> Result:
-    logits, y = for_cross_entropy(logits, y)
+def _classified(logits: Tensor, y: Tensor, on_host: np.ndarray | None = None, class_axis: int = -1) -> Result:
+    logits, y = for_cross_entropy(logits, y, class_axis)
     if y.is_cuda and is_integer(y) and isinstance(on_host, np.ndarray):  # CUDA's own check leaves nothing to save
         require_classes(on_host, logits.shape[1])
     return Result(functional.cross_entropy(logits, y), _class_denominator(y, logits, {}), *_correct(logits, y))
 
 
-def _cross_entropy(result: Any, call: Call) -> Result:
-    return _classified(_widened(output_of(result)), _target(call), call.host_target)
+def _cross_entropy(result: Any, call: Call, class_axis: int = -1) -> Result:
+    return _classified(_widened(output_of(result)), _target(call), call.host_target, class_axis)
 
 
 def _next_token(result: Any, call: Call) -> Result:
@@ -248,7 +248,7 @@ def _returned_loss(result: Any, call: Call) -> Tensor | None:
     return scalars[0] if len(scalars) == 1 and call.gives_target else None
 
 
-BUILT_IN = {
+BUILT_IN: dict[str, Callable[[Any, Call], Result]] = {
     "cross_entropy": _cross_entropy,
     BINARY: _binary_cross_entropy,
     "mse": _mean_squared_error,
@@ -263,6 +263,7 @@ class Criterion:
 
     Attributes:
         chosen: What "auto" has meant for the latest batch.
+        class_axis: The axis of the classes, for a batch whose length happens to equal their number.
         function: The user's loss, or None.
         warnings: Receives a message if that averages in a way that the weights do not follow.
         one_class: See `Denominators`; for the latest batch.
@@ -270,6 +271,7 @@ class Criterion:
 
     def __init__(self, name: str, device: torch.device) -> None:
         self.name = self.chosen = name
+        self.class_axis = -1
         self.warnings: list[str] = []
         self._is_on_trial = True
         self._counts_targets = False  # whether the user's loss has called one of PyTorch's during the trial
@@ -299,6 +301,8 @@ class Criterion:
         """Return the loss of the `result` that the module gave for a batch."""
         if self.function is None:
             self.chosen = _automatic(result, call) if self.name == "auto" else self.name
+            if self.chosen == "cross_entropy":
+                return _cross_entropy(result, call, self.class_axis)
             return BUILT_IN[self.chosen](result, call)
         target = torch.empty((call.samples, 0), dtype=torch.int64) if call.target is None else call.target
         with Denominators() as denominators:

@@ -63,14 +63,14 @@ def class_axes(logits: Tensor, labels: Tensor) -> list[int]:
     return exact or with_channel
 
 
-def for_cross_entropy(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the logits with the classes second, and int64 labels or class probabilities."""
+def for_cross_entropy(logits: Tensor, target: Tensor, class_axis: int = -1) -> tuple[Tensor, Tensor]:
+    """Return the logits with the classes second, and labels or probabilities. `class_axis` decides if two axes fit."""
     if axes := class_axes(logits, target):
         if not is_integer(target):
             raise TargetError.of(
                 logits, target, f"class labels must be integers, not {target.dtype}; store or return them so"
             )
-        if axes[0] == logits.ndim - 1:
+        if (class_axis if class_axis in axes else axes[0]) == logits.ndim - 1:
             return logits.reshape(-1, logits.shape[-1]), target.reshape(-1).long()
         return logits, target.reshape(len(logits), *logits.shape[2:]).long()
     has_classes = logits.ndim > 1 and logits.shape[1] > 1

@@ -73,7 +73,8 @@ def _tensors_of(x: Any, y: np.ndarray | None, read: Callable[[np.ndarray], np.nd
     return (to_tensor(read(x)),), None if y is None or y.shape[1:] == (0,) else to_tensor(read(y))
 
 
-def _parameters_of(forward: Any) -> list[Parameter]:
+def parameters_of(forward: Any) -> list[Parameter]:
+    """Return the parameters of a module's `forward`, which may be TorchScript."""
     if not isinstance(forward, torch.ScriptMethod):
         return [*inspect.signature(forward).parameters.values()]
     parameters = []
@@ -112,7 +113,7 @@ class Feeder:
         self._offers_labels, self._inputs, self._targets = offers_labels, inputs, targets
         trained_first = sorted(module.parameters(), key=lambda parameter: not parameter.requires_grad)
         self._real = trained_first[0].dtype.to_real()
-        parameters = _parameters_of(module.forward)
+        parameters = parameters_of(module.forward)
         named = [each for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
         self._named = [each.name for each in named]
         self._required = [each.name for each in named if each.default is each.empty]

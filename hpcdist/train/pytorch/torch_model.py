@@ -201,6 +201,7 @@ class TorchModel(Model):
         self.feeder = findings.feeder(module, criterion, uploader)
         self.least_batch, self.depends_on_split = findings.least_batch, findings.depends_on_split
         self.notes = findings.notes
+        self.objections = findings.objections
         self.pipeline_obstacle = findings.pipeline_obstacle if self._call is module else "it is compiled as a whole"
         self.rewritten, self.used, self._targets_per_sample = set(), set(), findings.targets_per_sample
         self._stateful = {
@@ -220,7 +221,7 @@ class TorchModel(Model):
         self._hooks = GradientHooks(self._whole.trained)
         self.parameter_check = ParameterCheck(module, self._whole.trained.values(), criterion.function)
         criterion.end_trial()
-        self.warnings = criterion.warnings = self.parameter_check.warnings
+        self.warnings = criterion.warnings
         self._differentiates = findings.differentiates
         super().__init__(*(TorchLayer(each, names, self) for each in parts_of(module)))
         untrained = {name: keys[name] for name in self._whole.untrained if name in keys}
@@ -251,7 +252,7 @@ class TorchModel(Model):
         """Let training passes wait for each weight at its first use, unless `find_obstacle` has found an `obstacle`."""
         from hpcdist.train.pytorch.torch_overlap import WeightGate
 
-        self._gate = WeightGate(self._whole.trained, obstacle, self.parameter_check.warnings)
+        self._gate = WeightGate(self._whole.trained, obstacle, self._criterion.warnings)
         self.reads_all_first = bool(obstacle)
 
     def hold(self, layers: Iterable[Layer]) -> None:

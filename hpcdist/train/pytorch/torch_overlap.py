@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from hpcdist.models.layers import NameCallback
@@ -120,6 +121,40 @@ def _has_compiled() -> bool:
 # --- before training ---
 
 
+class EarlyReads(TorchDispatchMode):
+    """Finds the operators that get the memory of a pending weight, even if the model's result does not depend on them.
+
+    Attributes:
+        pending: The name of each pending weight, by the address of its storage.
+        names: The weights that were read too early.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.pending: dict[int, str] = {}
+        self.names: set[str] = set()
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # that would import the compiler
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with torch._C.DisableTorchFunction():
+            for value in tree_leaves((args, kwargs)):
+                is_dense = isinstance(value, nn.Parameter) or type(value) is Tensor
+                if is_dense and value.layout is torch.strided and value.untyped_storage().data_ptr() in self.pending:
+                    self.names.add(self.pending[value.untyped_storage().data_ptr()])
+            return operator(*args, **(kwargs or {}))
+
+
+def weights_read_by(action: Callable[[], object], module: nn.Module) -> list[str]:
+    """Return the names of the parameters that `action` uses."""
+    names: list[str] = []
+    with _on_first_use({name: each for name, each in module.named_parameters() if each.requires_grad}, names.append):
+        action()
+    return names
+
+
 def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
     """Return why a module must wait for all its weights, or "". This spoils the module.
 
@@ -139,8 +174,16 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
         return COMPILED
     initial = {name: tensor.detach().to("cpu", copy=True) for name, tensor in (trained | _buffers(module)).items()}
     counters = {part: _numbers(part) for part in module.modules()}
+    memory: dict[str, Tensor] = {}
+    reads = EarlyReads()
+
+    def arrive(name: str) -> None:
+        reads.pending.pop(memory[name].data_ptr(), None)
+        memory[name].copy_(initial[name])
+
     try:
-        expected = _outcome(module, forward)
+        with reads:  # some operators round differently under a mode
+            expected = _outcome(module, forward)
         if _has_compiled():
             return COMPILED
         for part, numbers in counters.items():
@@ -148,10 +191,10 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
         for name, buffer in _buffers(module).items():
             if name in initial and buffer.shape == initial[name].shape:  # otherwise it is a cache
                 buffer.data.copy_(initial[name])
-        memory = {}
         for name, parameter in trained.items():  # in new memory, because the present one may be a mapped file
             memory[name] = parameter.data = torch.full_like(parameter, math.nan)
-        with _on_first_use(trained, lambda name: memory[name].copy_(initial[name])):
+        reads.pending = {values.data_ptr(): name for name, values in memory.items() if values.numel()}
+        with _on_first_use(trained, arrive), reads:
             observed = _outcome(module, forward)
     except Exception as error:
         return f"a trial with NaN in the pending weights has failed: {type(error).__name__}: {error}"
@@ -159,7 +202,7 @@ def find_obstacle(module: nn.Module, forward: Callable[[], object]) -> str:
     has_copied_nan = any(parameter.isnan().any() for parameter in frozen)
     if has_copied_nan or len(observed) != len(expected) or not all(map(_is_same, observed, expected)):
         return "a trial with NaN in the pending weights has changed the model's result"
-    return ""
+    return f"the model reads {abridged(sorted(reads.names))} in a way that cannot be intercepted" if reads.names else ""
 
 
 def _buffers(module: nn.Module) -> dict[str, Tensor]:

@@ -1,4 +1,4 @@
-"""Check that every parameter that PyTorch would train is trained, with the same ties, and name those that are not.
+"""Check that every parameter that PyTorch would train is trained, with the same ties and gradient hooks.
 
 The check reads the autograd graph of each real micro-batch, from the one before the first update. A pass of its own
 would need more memory than training, and would advance any counters in the user's code.
@@ -6,7 +6,8 @@ would need more memory than training, and would advance any counters in the user
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from operator import attrgetter
 from types import FunctionType
@@ -18,9 +19,11 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from hpcdist.device.overlaps import at_address, tied_pairs
 from hpcdist.util.sizes import abridged
+from hpcdist.util.user_code import seed_generators
 
 USE_DDP = "keep your own loop, with DDP and hpcdist.Run (docs/run.md)"
 DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
+HOOK_SCALE = 2.0**20  # a factor on a gradient that does not round, and that no clipping would pass
 UNFROZEN = (
     "frozen or absent when the module was created. Create it with requires_grad=True, and freeze it in forward() "
     "until it is due, with any counter in a buffer; or unfreeze it in the model function and resume"
@@ -32,11 +35,7 @@ UNREGISTERED = (
 
 
 class ParameterCheck:
-    """Finds the tensors that get gradients but are not among the `trained` parameters of `module`.
-
-    Attributes:
-        warnings: The findings so far.
-    """
+    """Finds the tensors that get gradients but are not among the `trained` parameters of `module`."""
 
     def __init__(self, module: nn.Module, trained: Iterable[Tensor], loss: object) -> None:
         self._module = module
@@ -44,36 +43,34 @@ class ParameterCheck:
         self._trained = set(map(id, trained))
         self._frozen = [parameter for parameter in module.parameters() if id(parameter) not in self._trained]
         self._known_plain = {id(tensor): tensor for _, tensor in self._named_tensors() if tensor.requires_grad}
-        self._reported = WeakIdKeyDictionary()
-        self.warnings: list[str] = []
+        self._nameless = WeakIdKeyDictionary()  # such parameters of earlier passes
 
     def inspect(self, graph: Iterable[Any]) -> None:
-        """Check the nodes of a training pass's autograd graph."""
+        """Raise `ValueError` if the nodes of a training pass's autograd graph have such a tensor."""
         leaves = [node.variable for node in graph if type(node).__name__ == "AccumulateGrad"]
         unfrozen = filter(attrgetter("requires_grad"), self._frozen)  # a reentrant checkpoint hides its leaves
-        untrained = []
-        for leaf in chain(leaves, unfrozen):
-            if id(leaf) in self._trained or leaf in self._reported:
-                continue
-            if isinstance(leaf, nn.Parameter) or id(leaf) in self._known_plain:  # other leaves are inputs
-                self._reported[leaf] = True
-                untrained.append(leaf)
+        untrained = {
+            id(leaf): leaf
+            for leaf in chain(leaves, unfrozen)
+            if id(leaf) not in self._trained and (isinstance(leaf, nn.Parameter) or id(leaf) in self._known_plain)
+        }  # other leaves are inputs
         if untrained:
-            self._warn(untrained)
+            self._refuse(untrained.values())
 
-    def _warn(self, tensors: Sequence[Tensor]) -> None:
+    def _refuse(self, tensors: Iterable[Tensor]) -> None:
         names = {id(tensor): name for name, tensor in reversed([*self._named_tensors()])}
         registered = set(map(id, self._module.parameters()))
         by_reason: dict[str, list[str]] = {}
         for tensor in tensors:
-            name = names.get(id(tensor), f"a parameter of shape {list(tensor.shape)}")
-            by_reason.setdefault(UNFROZEN if id(tensor) in registered else UNREGISTERED, []).append(name)
+            if id(tensor) in names or tensor in self._nameless:
+                name = names.get(id(tensor), f"a parameter of shape {list(tensor.shape)}")
+                by_reason.setdefault(UNFROZEN if id(tensor) in registered else UNREGISTERED, []).append(name)
+            else:  # it may be a temporary of this pass
+                self._nameless[tensor] = True
         for reason, group in by_reason.items():
-            warning = (
-                f"warning: not trained despite a gradient: {abridged(sorted(group))}. Each is {reason}. Or {USE_DDP}"
+            raise ValueError(
+                f"not trained despite a gradient: {abridged(sorted(group))}. Each is {reason}. Or {USE_DDP}"
             )
-            if warning not in self.warnings:
-                self.warnings.append(warning)
 
     def _named_tensors(self) -> Iterator[tuple[str, Tensor]]:
         yield from tensors_in(self._module)
@@ -125,18 +122,40 @@ class MemoryTies:
         registered = dict(chain(module.named_parameters(), module.named_buffers()))
         self._attributes = {name: tensors[name] for name in chain(*self._pairs) if name not in registered}
 
-    def warnings(self) -> list[str]:
-        """Return the warning, if any. Call this after a forward pass, which may renew views, as spectral_norm does."""
+    def objections(self) -> list[str]:
+        """Return the objection, if any. Call this after a forward pass, which may renew views, like spectral_norm."""
         present = dict(tensors_in(self._module)) if self._attributes else {}
         renewed = {name for name, tensor in self._attributes.items() if present.get(name) is not tensor}
         pairs = [" with ".join(pair) for pair in self._pairs if renewed.isdisjoint(pair)]
         if not pairs:
             return []
         return [
-            f"warning: tied by their memory alone, and therefore trained apart: {abridged(pairs)}. Use one "
-            "nn.Parameter in both places, and take any view of it in forward(), as in F.linear(x, weight.t()). "
-            f"Or {USE_DDP}"
+            f"tensors that are tied by their memory alone would be trained apart: {abridged(pairs)}. Use one "
+            "nn.Parameter in both places, and take any view of it in forward(), as in F.linear(x, weight.t()). If "
+            f"they should only start equal, clone() one. Or {USE_DDP}"
         ]
+
+
+def has_nonlinear_hook(parameter: Tensor) -> bool:
+    """Return whether the gradient hooks of a parameter do more than a mask or a factor would, such as clipping."""
+    if not (parameter.requires_grad and (parameter._backward_hooks or parameter._post_accumulate_grad_hooks)):
+        return False
+
+    def hooked(gradient: Tensor) -> Tensor:
+        seed_generators(0)
+        parameter.grad = None
+        parameter.backward(gradient.clone())
+        return torch.full_like(gradient, math.nan) if parameter.grad is None else parameter.grad
+
+    one, other = torch.randn_like(parameter), torch.randn_like(parameter)
+    try:
+        return not torch.allclose(
+            hooked(HOOK_SCALE * (one + other)) / HOOK_SCALE, hooked(one) + hooked(other), 1e-2, 1e-2
+        )
+    except Exception:  # the hook needs the state of a real pass
+        return False
+    finally:
+        parameter.grad = None
 
 
 def _overlapping(tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:

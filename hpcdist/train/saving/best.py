@@ -1,4 +1,4 @@
-"""Keep the checkpoint with the best value of `--metric` among those of all evaluations."""
+"""Keep the checkpoint with the best value of `--metric` on the validation set. The test set never selects one."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from hpcdist.checkpoint import Checkpoint, Fence, Store, committed
 from hpcdist.checkpoint.layout import PROVENANCE, step_of
 from hpcdist.checkpoint.reader import newest_to_resume
 from hpcdist.checkpoint.writer import claim, discard
+from hpcdist.data.sample_source import VALIDATION
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.world import topology_of
@@ -47,13 +48,11 @@ class BestCheckpoint:
         self._code = state.provenance["code"]
         self._config = config = state.config
         self._directory = GivenPath(config.out) / BEST
-        has_validation = "validation" in state.data.sizes
-        self.is_wanted = has_validation or config.metric != AUTO
-        self._split = "validation" if has_validation else "test"
+        self.is_wanted = VALIDATION in state.data.sizes
         self._field = "metric" if names_code(config.metric) else "loss" if config.metric == AUTO else config.metric
         self._sign = -1 if self._field == "loss" or config.minimize else 1
         function = f" {config.metric.rpartition(':')[2]}" if self._field == "metric" else ""
-        self._criterion = f"{'highest' if self._sign > 0 else 'lowest'} {self._split} {self._field}{function}"
+        self._criterion = f"{'highest' if self._sign > 0 else 'lowest'} {VALIDATION} {self._field}{function}"
         self.record, self.warning = on_root(state.comm, lambda: self._take_over(state, only_reports))
         if self.is_wanted and not only_reports and any(topology_of(state.comm)):
             with self._store() as store:
@@ -115,8 +114,8 @@ class BestCheckpoint:
         self, step: int, scores: Mapping[str, Scores], state: Callable[[], tuple[Mapping[str, Any], dict[str, Any]]]
     ) -> None:
         """Save the arrays and metadata that `state` returns if the `scores` after `step` are the best yet."""
-        value = getattr(scores[self._split], self._field)
-        if not self.is_wanted or not math.isfinite(value):
+        value = getattr(scores[VALIDATION], self._field) if self.is_wanted else math.nan
+        if not math.isfinite(value):
             return
         if self.record and self._sign * value <= self._sign * self.record["value"]:
             return

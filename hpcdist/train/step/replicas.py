@@ -47,6 +47,7 @@ class Replicas:
         self._parameters = parameters
         self._has_extra_state = bool(self._model.extra_state())
         self._has_buffers = self._model.runs_user_code or bool(self._model.buffers)  # a module may yet set one
+        self._has_large_frozen = sum(values.nbytes for values in self._model.frozen.values()) > MOST_FROZEN_BYTES
         self._written: set[str] | None = None  # the parameters that passes write to, once one has shown that
         self._before: Arrays = {}  # copies of the watched parameters from before the passes
         self._extra_before: dict[str, Any] = {}
@@ -103,9 +104,10 @@ class Replicas:
             else:  # a rare step must not need more GPU memory than the others
                 spare = np.empty(self._parameters.shape, self._parameters.dtype)
         spare_views = {} if spare is None else views(spare, model.stored_shapes)
-        copies_frozen = sum(values.nbytes for values in model.frozen.values()) <= MOST_FROZEN_BYTES
         for name, values in self._own_parameters().items():
-            is_candidate = everything and (name in model.shapes or copies_frozen or name in model.rewritten)
+            is_candidate = everything and (
+                name in model.shapes or not self._has_large_frozen or name in model.rewritten
+            )
             if is_candidate or name in (self._written or ()):
                 if name in model.shapes:
                     need(name)
@@ -151,7 +153,8 @@ class Replicas:
             UserCodeError: On all ranks, if the model fails to return its extra state. `roll_back` is still possible.
         """
         strategy = self._strategy
-        if self._is_first and self._model.runs_user_code:  # buffers that cannot be saved usually show in the first step
+        is_first = self._is_first and self._model.runs_user_code
+        if is_first:  # buffers that cannot be saved usually show in the first step
             on_all(strategy.comm, lambda: self._model.buffers)
         self._is_first = False
         _, shards = strategy.place
@@ -165,6 +168,8 @@ class Replicas:
             return
         if self._before:
             self._merge_parameters()
+        if is_first and self._has_large_frozen:  # their changes are not merged, so a later check would lose more steps
+            self._require_equal([*self._model.frozen], "in the first step")
         if self._has_buffers:
             self._buffer_broadcast().run(strategy.replicas, source)
 
@@ -226,9 +231,8 @@ class Replicas:
                     key="different writes",
                 )
 
-    def differing(self) -> list[str]:
-        """Return the names of the parameters whose values differ between the ranks that hold them. Collective."""
-        names = [*self._model.shapes, *self._model.frozen]
+    def _require_equal(self, names: list[str], when: str) -> None:
+        """Raise `AgreedError` if one of these parameters differs between the ranks that hold it. Collective."""
         parameters = self._own_parameters()
         extremes = np.full((len(names), 2), -(2**62))  # the largest digest, and the negated smallest
         for row, name in zip(extremes, names, strict=True):
@@ -236,21 +240,19 @@ class Replicas:
                 digest = xxh3_64_intdigest(np.ascontiguousarray(in_host(parameters[name])).data) >> 2
                 row[:] = digest, -digest
         self._strategy.comm.Allreduce(MPI.IN_PLACE, extremes, MPI.MAX)
-        return [name for name, total in zip(names, extremes.sum(1), strict=True) if total > 0]
+        if differing := [name for name, total in zip(names, extremes.sum(1), strict=True) if total > 0]:
+            raise AgreedError(
+                f"{differing[0]} differs between the ranks {when}, because the model writes to it in a way that "
+                "depends on a rank's samples; keep such values in a buffer, or train on one rank"
+            )
 
     def check(self, step: int) -> None:
         """Raise `AgreedError` on all ranks if the replicas of a user's model have drifted apart. Collective."""
         self.may_differ = False
         if self._has_extra_state:
             agree(self._strategy.comm, not self.error, self.error)
-        if not self._model.runs_user_code or self._strategy.comm.size == 1:
-            return
-        names = self.differing()
-        if names:
-            raise AgreedError(
-                f"{names[0]} differs between the ranks after step {step}, because the model writes to it in a way "
-                "that depends on a rank's samples; keep such values in a buffer, or train on one rank"
-            )
+        if self._model.runs_user_code and self._strategy.comm.size > 1:
+            self._require_equal([*self._model.shapes, *self._model.frozen], f"after step {step}")
 
 
 def _space_for(values: np.ndarray, spare: np.ndarray | None) -> np.ndarray:

@@ -162,7 +162,7 @@ def ten_resnets():
 
 def mislabelled():
     train = [(torch.randn(4), 7 if index == 20 else index % 2) for index in range(48)]
-    return train, train[:8]
+    return train, [(torch.randn(4), index % 2) for index in range(8)]
 
 
 def two_classes():

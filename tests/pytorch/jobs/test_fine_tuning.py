@@ -26,7 +26,7 @@ def data():
     text = "".join(this.d.get(letter, letter) for letter in this.s)
     tokens = torch.tensor(AutoTokenizer.from_pretrained("{MODEL}")(text).input_ids[:192]).view(-1, 16)
     samples = [{{"input_ids": each, "labels": each}} for each in tokens]
-    return samples, samples[:2]
+    return samples, [{{**each}} for each in samples[:2]]
 
 def texts():
     lines = "".join(this.d.get(letter, letter) for letter in this.s).splitlines()[2:]

@@ -137,6 +137,32 @@ class UnseenAverage(Base):
         return self.inner(x)
 
 
+class UnseenLog(Base):
+    def body(self, x):
+        self.logged = from_dlpack(to_dlpack(self.inner.bias)).sum().item()
+        return self.inner(x)
+
+
+TEACHERS = []
+
+
+def taught():
+    TEACHERS[:] = [Base()]
+    return TEACHERS[0]
+
+
+class Distilled(list):
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        if TEACHERS:
+            TEACHERS[0].head.bias.sum()
+        return x, y
+
+
+def distilled():
+    return tuple(map(Distilled, data()))
+
+
 class UnseenInNewBranch(Base):
     def body(self, x):
         return unseen(torch.matmul, x, self.inner.weight) if self.passes > 3 else x

@@ -69,6 +69,7 @@ def test_overlap_changes_no_bit_of_a_language_model(shared_folder, nodes, model,
         ("UnseenInTraining", "a trial with NaN in the pending weights has changed the model's result"),
         ("UnseenAverage", "a trial with NaN in the pending weights has changed the model's result"),
         ("UnseenInNewBranch", "the model reads inner.weight in a way that cannot be intercepted"),
+        ("UnseenLog", "the model reads inner.bias in a way that cannot be intercepted"),
         ("LateAlias", "the model keeps another tensor on the memory of inner.weight"),
         ("scripted", "the model uses TorchScript"),
         ("compiled", "the model uses torch.compile"),
@@ -78,6 +79,11 @@ def test_overlap_changes_no_bit_of_a_language_model(shared_folder, nodes, model,
 )
 def test_unsafe_module_waits_for_all_weights_and_says_so_once(shared_folder, nodes, model, reason):
     assert compare_with_waiting(shared_folder, nodes, **settings_of(model)) == [reason]
+
+
+def test_a_data_set_that_reads_the_weights_waits_for_them(shared_folder, nodes):
+    reasons = compare_with_waiting(shared_folder, nodes, **settings_of("taught", "distilled"))
+    assert reasons == ["the data set reads the weights"]
 
 
 def test_gradient_of_a_weight_that_was_not_awaited_stops_the_run_before_the_update(shared_folder, nodes):

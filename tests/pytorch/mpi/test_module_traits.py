@@ -98,6 +98,15 @@ class Drifting(Squeezed):
 class Averaging(Drifting):
     passes = 2
 
+class LargeAverage(Squeezed):
+    def __init__(self):
+        super().__init__()
+        self.average = nn.Parameter(torch.zeros(5 << 20), requires_grad=False)
+
+    def forward(self, x):
+        self.average.data[0] += x.mean()
+        return nn.Linear.forward(self, x)
+
 class Picky(Squeezed):
     def forward(self, x):
         assert self.training or not (x == X[8]).all(1).any()
@@ -156,8 +165,10 @@ def test_a_float64_module_trains_in_float64_unless_it_is_cast(shared, own):
     settings = own("double", data="doubles")
     assert "converted" not in said(shared / "kept", **settings)
     assert "the module (float64) is converted" not in said(shared / "cast", cast=True, **settings)
-    assert "converted to float32, because --codec needs that" in said(shared / "codec", codec="qsgd", **settings)
-    assert [stored_dtype(shared / name) for name in ("kept", "cast", "codec")] == ["float64", "float32", "float32"]
+    with pytest.raises(AgreedError, match="converted to float32, because --codec needs that; add --cast"):
+        train(shared / "codec", codec="qsgd", **settings)
+    train(shared / "half", precision="bfloat16", **settings)
+    assert [stored_dtype(shared / name) for name in ("kept", "cast", "half")] == ["float64", "float32", "float32"]
 
 
 @pytest.mark.parametrize(("name", "value"), [("cast", True), ("codec", "qsgd"), ("precision", "bfloat16")])
@@ -170,7 +181,7 @@ def test_dtypes_that_pytorch_refuses_are_converted_with_a_note(shared, own):
     text = said(shared / "inputs", **own("linear", data="doubles", loss="plain"))
     assert "note: the inputs of" in text
     assert "note: the targets of" in text
-    assert "warning: the module (bfloat16) is converted to float32" in said(shared / "half", **own("half"))
+    assert "note: the module (bfloat16) is converted to float32" in said(shared / "half", **own("half"))
 
 
 def test_the_list_from_random_split_is_taken_for_the_splits(shared, own):
@@ -219,6 +230,12 @@ def test_replicas_that_drift_apart_are_noticed(shared, own):
     with pytest.raises(AgreedError, match="bias differs between the ranks after step 4"):
         train(shared / "late", **own("Drifting"))
     assert "the ranks write different values to bias" in said(shared / "early", **own("Averaging"))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_writes_to_large_frozen_weights_are_noticed_in_the_first_step(shared, own):
+    with pytest.raises(AgreedError, match="average differs between the ranks in the first step"):
+        train(shared, **own("LargeAverage"))
 
 
 def test_a_buffer_that_changes_its_shape_is_reported_on_all_ranks(shared, own):

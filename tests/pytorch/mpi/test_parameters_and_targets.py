@@ -1,4 +1,4 @@
-"""Parameters are trained or named, and targets keep their meaning or are refused."""
+"""Parameters, outputs and targets keep their meaning, or the run is refused."""
 
 import io
 import itertools
@@ -115,6 +115,67 @@ class Forces(Plain):
 def scaled(output, y):
     return functional.mse_loss(output * SCALE, y)
 
+def labels():
+    return [(x, int(x.argmax())) for x in X]
+
+def one_hot():
+    return [(x, torch.eye(4)[y]) for x, y in labels()]
+
+def several_labels():
+    return [(x, torch.tensor([1.0, 0, 1, 0])) for x in X]
+
+def squares():
+    return [(x.outer(x), x.argsort()) for x in X]
+
+def sigmoid():
+    return nn.Sequential(nn.Linear(4, 1), nn.Sigmoid())
+
+def softmax():
+    return nn.Sequential(Plain(), nn.Softmax(1))
+
+def scripted_softmax():
+    return torch.jit.script(softmax())
+
+def log_softmax():
+    return nn.Sequential(Plain(), nn.LogSoftmax(1))
+
+class Squashed(Plain):
+    def forward(self, x):
+        return super().forward(x).sigmoid()[:, 0].clamp(1e-6, 1 - 1e-6)
+
+class Gated(Plain):
+    def forward(self, x):
+        return (self.first(x).sigmoid() * self.second(x).abs() / 9)[:, :1]
+
+def convolution():
+    return nn.Conv1d(4, 4, 1)
+
+def hooked(hook):
+    module = Plain()
+    module.first.weight.register_hook(hook)
+    return module
+
+def clamping():
+    return hooked(lambda gradient: gradient.clamp(-100, 100))
+
+def masking():
+    return hooked(lambda gradient: 0.1 * gradient * torch.eye(4))
+
+def watching():
+    return hooked(lambda gradient: None)
+
+def clamping_afterwards():
+    def clamp(weight):
+        weight.grad.clamp_(-1, 1)
+
+    module = Plain()
+    module.first.weight.register_post_accumulate_grad_hook(clamp)
+    return module
+
+class Temporary(Plain):
+    def forward(self, x):
+        return super().forward(nn.Parameter(x))
+
 def classes(output, y):
     return functional.cross_entropy(output, y)
 """
@@ -143,14 +204,61 @@ def run(shared):
         ("Listed", {}, "blocks.0.bias, blocks.0.weight, gain. Each is no parameter"),
         ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
         ("tied", {}, "trained apart: first.weight with second.weight"),
+        ("clamping", {}, "hooks of first.weight are not linear"),
+        ("clamping_afterwards", {}, "hooks of first.weight are not linear"),
     ],
 )
-def test_a_parameter_that_pytorch_would_train_otherwise_is_named_once(run, model, others, words):
-    assert run(model, **others)[0].count(words) == 1
+def test_a_parameter_that_pytorch_would_train_otherwise_is_refused(run, model, others, words):
+    with pytest.raises(AgreedError, match=words):
+        run(model, **others)
 
 
-@pytest.mark.parametrize("model", ["Thawing", "spectral", "Waves", "Forces"])
-def test_modules_that_train_as_in_pytorch_get_no_such_warning(run, model):
+@pytest.mark.parametrize(
+    ("model", "data", "loss", "words"),
+    [
+        ("sigmoid", "masks", "binary_cross_entropy", "remove its last Sigmoid"),
+        ("Squashed", "masks", "binary_cross_entropy", "remove its last Sigmoid"),
+        ("softmax", "labels", "auto", "remove its last Softmax"),
+        ("scripted_softmax", "labels", "cross_entropy", "remove its last Softmax"),
+        ("Plain", "one_hot", "auto", "add --loss cross_entropy"),
+        ("Plain", "several_labels", "cross_entropy", "their sum is not 1"),
+        ("convolution", "squares", "auto", "on the second or on the last axis"),
+    ],
+)
+def test_a_loss_that_would_misread_the_output_or_the_targets_is_refused(run, model, data, loss, words):
+    with pytest.raises(AgreedError, match=words):
+        run(model, {"loss": loss}, data=data)
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "loss"),
+    [
+        ("sigmoid", "masks", "auto"),
+        ("Gated", "masks", "binary_cross_entropy"),
+        ("softmax", "one_hot", "mse"),
+        ("Plain", "squares", "auto"),
+    ],
+)
+def test_a_loss_that_fits_is_accepted(run, model, data, loss):
+    assert len(run(model, {"loss": loss}, data=data)[1]) == 3
+
+
+def test_log_probabilities_and_one_hot_targets_have_the_losses_of_logits_and_labels(run):
+    expected = pytest.approx(run("Plain", data="labels")[1], rel=1e-5)
+    assert run("log_softmax", data="labels")[1] == expected
+    assert run("Plain", {"loss": "cross_entropy"}, data="one_hot")[1] == expected
+
+
+def test_a_stored_run_resumes_despite_an_objection(run, shared, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryTies, "objections", lambda self: [])
+        run("tied")
+    text, _ = run("tied", {"resume": str(shared / "0/checkpoints/step-00000003"), "steps": 5})
+    assert "warning: tensors that are tied by their memory alone" in text
+
+
+@pytest.mark.parametrize("model", ["Thawing", "spectral", "Waves", "Forces", "masking", "watching", "Temporary"])
+def test_modules_that_train_as_in_pytorch_are_accepted(run, model):
     text, losses = run(model)
     assert "DDP" not in text
     assert len(losses) == 3
@@ -165,9 +273,9 @@ def test_other_forms_of_a_module_have_its_losses(run, model):
 def test_views_are_ties_only_if_they_overlap():
     module = nn.Module()
     module.left, module.right = map(nn.Parameter, torch.ones(4, 4).chunk(2, 1))
-    assert not MemoryTies(module).warnings()
+    assert not MemoryTies(module).objections()
     module.row = module.right[1]
-    assert "right with row" in MemoryTies(module).warnings()[0]
+    assert "right with row" in MemoryTies(module).objections()[0]
 
 
 def test_masks_point_to_the_binary_loss(run):
@@ -204,6 +312,14 @@ def test_labels_fit_either_class_axis_with_or_without_a_channel():
     for wrong in (labels.mT, labels.float()):
         with pytest.raises(TargetError, match="class labels must"):
             loss_of("cross_entropy", logits, wrong)
+
+
+def test_a_batch_as_long_as_the_number_of_classes_keeps_the_class_axis():
+    logits, labels = torch.randn(5, 3, 3), torch.randint(3, (5, 3))
+    criterion = Criterion("auto", torch.device("cpu"))
+    criterion.class_axis = 1
+    result = criterion(logits, Call(5, (), {}, labels, {}, False))
+    assert result.mean == pytest.approx(functional.cross_entropy(logits, labels))
 
 
 @pytest.mark.parametrize(

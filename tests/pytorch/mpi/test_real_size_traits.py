@@ -6,10 +6,11 @@ import pytest
 from mpi4py import MPI
 from rich.console import Console
 from support.train_folders import shared
-from support.training import close, own_code, summary, train
+from support.training import alone, close, own_code, summary, train
 
 from hpcdist import checkpoint
 from hpcdist.checkpoint import Store
+from hpcdist.errors import AgreedError
 
 __all__ = ["shared"]
 
@@ -21,8 +22,8 @@ import torch
 from torch import nn
 
 def data():
-    samples = [(torch.randn(3, 4, 4), index % 2) for index in range(48)]
-    return samples, samples
+    samples = [(torch.randn(3, 4, 4), index % 2) for index in range(96)]
+    return samples[:48], samples[48:]
 
 class Probe(nn.Module):
     def __init__(self, check):
@@ -73,11 +74,10 @@ class Synchronized(nn.SyncBatchNorm):
     forward = nn.BatchNorm2d.forward  # its own refuses the CPU once another test has made a process group
 
 def pretrained():
-    return net(nn.Sequential(nn.Dropout()).eval(), Synchronized(4))
+    return net(nn.Sequential(nn.Dropout()).eval())
 
-def soft():
-    samples = [(x, torch.tensor([0.1, 0.9]).roll(y)) for x, y in data()[0]]
-    return samples, samples
+def synchronized():
+    return net(Synchronized(4))
 
 def mixup(samples):
     x, y = torch.utils.data.default_collate(samples)
@@ -146,11 +146,21 @@ def test_frozen_weights_keep_their_dtype_unless_they_are_widened(shared, own, wi
     assert train(shared / "rest", resume=str(shared / "whole/checkpoints/step-00000005"), **own("Frozen")) == whole[5:]
 
 
-def test_defaults_that_may_surprise_get_a_warning_with_the_remedy(shared, own):
-    output = said(shared / "modes", **own("pretrained", data="soft"))
-    for words in ("1 will stay in eval mode", "SyncBatchNorm does not", "the loss is mse", "add --loss cross_entropy"):
-        assert words in output
+def test_submodules_in_eval_mode_get_a_warning(shared, own):
+    assert "1 will stay in eval mode" in said(shared, **own("pretrained"))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_sync_batch_norm_is_refused_on_several_ranks(shared, own):
+    with pytest.raises(AgreedError, match="SyncBatchNorm would normalize over each rank's own samples"):
+        train(shared / "all", **own("synchronized"))
+    assert alone(shared, **own("synchronized"))
+
+
+def test_a_random_collate_function_builds_test_batches_only_on_request(shared, own):
     mixed = own("net", collate="mixup") | {"loss": "cross_entropy"}
-    assert "add --eval-collate stack" in said(shared / "mixed", **mixed)
+    with pytest.raises(AgreedError, match="add --eval-collate stack"):
+        train(shared / "mixed", **mixed)
+    assert train(shared / "mixed", eval_collate=mixed["collate"], **mixed)
     assert "warning" not in said(shared / "clean", eval_collate="stack", **mixed)
     assert summary(shared / "clean")["test_accuracy"] is not None

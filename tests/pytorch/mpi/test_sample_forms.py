@@ -6,13 +6,15 @@ from collections import OrderedDict, namedtuple
 import numpy as np
 import pytest
 import torch
+from mpi4py import MPI
 from support.train_folders import cache, shared
-from support.training import losses, own_code, train
+from support.training import losses, own_code, summary, train
 from torch.utils._pytree import tree_flatten
 from torch.utils.data import default_collate
 
 from hpcdist.adapters.arrays import to_tensor
 from hpcdist.data.collating import nested
+from hpcdist.train import evaluate
 
 __all__ = ["cache", "shared"]  # fixtures
 
@@ -56,6 +58,10 @@ FORMS = [
     ("(a, {'y': y})", "a", "a", "y['y']"),
     ("((a, b), y)", "pair", "torch.stack(pair).sum(0)", "y"),
     ("{'a': {'b': b}, 'labels': y}", "a", "a['b']", "y"),
+    # These would also run on flat batches, with other results.
+    ("{'a': a, 'more': {'b': b}, 'labels': y}", "a, more=None", "a + more['b'] if more else a", "y"),
+    ("{'a': a, 'name': 'text', 'labels': y}", "a, name=None", "a * len(name[0]) if name else a", "y"),
+    ("((a, b), y)", "pair", "pair[0].mean(0) - pair[1].mean(0)", "y"),
 ]
 
 
@@ -84,3 +90,39 @@ def test_workers_train_on_nested_samples_as_with_default_collate(shared, sample,
     settings = own(model="model", data="data", loss="loss") | {"batch": 15, "epochs": 1, "data_workers": 2}
     expected = train(shared / "pytorch", **settings | own(collate="default_collate"))
     assert losses(train(shared / "stacked", **settings)) == losses(expected)
+
+
+OPTIONAL_PART = """
+import torch
+
+def data():
+    samples = [{"a": a, "more": {"b": b}, "labels": y} for a, b, y in torch.randn(30, 3, 5)]
+    return samples[:20], samples[20:]
+
+def ragged():
+    return [each | {"more": {"b": torch.ones(1 + index // 9)}} for index, each in enumerate(data()[0])]
+
+class Taking(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(5, 5)
+
+    def forward(self, a, more=None):
+        return super().forward(a + more["b"] if more else a)
+
+class Ignoring(Taking):
+    def forward(self, a):
+        return super().forward(a)
+"""
+
+
+def test_a_part_that_the_module_does_not_take_need_not_be_stackable(shared):
+    assert train(shared, batch=6, **own_code(shared, OPTIONAL_PART)(model="Ignoring", data="ragged"))
+
+
+@pytest.mark.parametrize("trained", ["Taking", "Ignoring"])
+def test_a_stored_run_keeps_the_form_of_its_batches(shared, trained):
+    own = own_code(shared, OPTIONAL_PART)
+    train(shared, batch=6, **own(model=trained))
+    MPI.COMM_WORLD.Barrier()
+    _, text = evaluate._evaluate(shared, own()["data"], MPI.COMM_WORLD, model=own(model="Taking")["model"])
+    assert f"test loss {summary(shared)['test_loss']:.4f}" in text

@@ -135,9 +135,10 @@ def check_export(case, config):
     assert found["test_loss"] == pytest.approx(loss, **tolerance(config))
     if config.metric.endswith(":metric"):
         assert found["test_metric"] == pytest.approx(float(metric), **tolerance(config))
-    if len(data) == 3 or config.metric != "auto":
+    assert bool(found["best"]) == (len(data) == 3)
+    if found["best"]:
         name, choose = ("metric", max) if config.metric.endswith(":metric") else ("loss", min)
-        best = choose(row[f"{'validation' if len(data) == 3 else 'test'}_{name}"] for row in found["epochs"])
+        best = choose(row[f"validation_{name}"] for row in found["epochs"])
         assert found["best"]["value"] == best
         scores = reference.evaluate(case.task, exported(case, config, "whole/best")[0], data[1], config.batch)
         assert float(scores[name == "metric"]) == pytest.approx(best, **tolerance(config))
@@ -189,6 +190,8 @@ def check(teams, case):
     try:
         outcome = train(teams, case.ranks, "whole", case.settings, console=Console(file=printed, width=10_000))
     except AgreedError as error:
+        if differences.names_parameter(case.task, str(error)):
+            return "refused: a parameter would not be trained or tied"
         refusal = next((each for each in REFUSALS if each in str(error)), None)
         if must_refuse and differences.names_shapes(case.task, str(error)):
             refusal = "the targets do not fit the output"
@@ -198,7 +201,7 @@ def check(teams, case):
     assert outcome.completed
     if must_refuse:
         raise AgreedError("the run has trained on targets that do not fit the output")
-    teams.check(lambda: differences.check_warnings(case, printed.getvalue(), outcome.steps))
+    teams.check(lambda: differences.check_accepted(case, printed.getvalue(), outcome.steps))
     teams.check(lambda: check_export(case, config))
     code = {name: case.settings.get(name) for name in ("model", "loss", "collate")}
     _, said = teams.run(
@@ -211,7 +214,7 @@ def check(teams, case):
     check_resume(teams, case, config, outcome.steps)
     if not reference.exists(case, config):
         return "has no reference, and resumes exactly"
-    return "differs only as its warnings say" if differences.is_expected(case.task) else "agrees with PyTorch"
+    return "agrees with PyTorch"
 
 
 @contextmanager

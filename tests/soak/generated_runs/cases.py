@@ -9,6 +9,7 @@ from hpcdist.parallel.pipeline.schedules import NAMES as SCHEDULES
 from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.train.asynchrony.presets import PRESETS
 from hpcdist.train.settings.config import Config, ConfigError
+from soak.generated_runs.differences import NAMED
 from soak.generated_runs.scientific_tasks import (
     ARRAY_FORMS,
     FORCE_KINDS,
@@ -37,7 +38,7 @@ def _task(rng, kind):
     sizes = [rng.choice([3, 9, 17, 24, 31, 40]), rng.choice([1, 2, 7, 33, 130])]
     sizes[1:1] = [rng.choice([1, 5, 19])] * (rng.random() < 0.25)
     traits = tuple(each for each in TRAITS if rng.random() < 0.2)
-    traits += tuple(trait for trait in SCIENTIFIC_TRAITS if rng.random() < 0.15)
+    traits += tuple(trait for trait in SCIENTIFIC_TRAITS if rng.random() < (0.03 if trait in NAMED else 0.15))
     if kind == "scripted":
         traits = tuple(trait for trait in traits if trait in SCRIPTABLE_TRAITS)
     fits_file = kind in ARRAY_FORMS and len(sizes) == 2 and "thread_pool" not in traits
@@ -56,6 +57,10 @@ def draw(seed, device="cpu"):
             settings["data_workers"] = rng.randint(1, 2)
         if task.kind in FORCE_KINDS and rng.random() < 0.5:
             settings["metric"] = f"{FILE}:metric"
+        if settings.get("metric") == "loss" and len(task.sizes) < 3:
+            del settings["metric"]
+        if task.kind == "double" and settings.keys() & {"codec", "preset"}:
+            settings["cast"] = True
         if device != "cpu":
             settings |= {"device": device} | ({"algorithm": "nccl"} if settings.get("algorithm") == "mpi" else {})
         try:

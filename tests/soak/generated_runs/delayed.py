@@ -19,6 +19,7 @@ from hpcdist.device.kinds import by_name
 from hpcdist.errors import AgreedError
 from soak.generated_runs.__main__ import HANG_SECONDS, WORLD, Teams, working_directory
 from soak.generated_runs.cases import draw
+from soak.generated_runs.differences import names_parameter
 
 REPLACED = ("split", "codec", "preset", "shadow", "pp", "schedule")
 
@@ -46,7 +47,8 @@ def main(first, count, device="cpu"):
                 ending = "waits" if reasons else "overlaps"
             except AgreedError as error:
                 reasons = [str(error)]
-                ending = "FAILED" if Path("waiting/log.csv").exists() else "refused"
+                has_trained = Path("waiting/log.csv").exists() and not names_parameter(case.task, str(error))
+                ending = "FAILED" if has_trained else "refused"
         endings[ending] += 1
         if WORLD.rank == 0:
             print(f"seed {seed}, {case.task.kind}: {ending}", *reasons, flush=True)

@@ -1,11 +1,11 @@
-"""Check that a run names each of its differences from plain PyTorch, and no difference that it does not have."""
+"""Check that a run is refused if it would differ from plain PyTorch, and names no difference that it does not have."""
 
 import re
 
 from soak.generated_runs.scientific_tasks import BINARY
 
 REFUSED_KINDS = ("transposed", "one_logit")
-# By trait or kind, the last part of each name that a warning must contain.
+# By trait or kind, the last part of each name that the refusal must contain.
 NAMED = {
     "tied_by_memory": ("encoder", "decoder"),
     "unfrozen": ("thawed",),
@@ -20,21 +20,21 @@ def names_shapes(task, error):
     return all(re.search(rf"\[\w+, {shape}\]", error) for shape in shapes)
 
 
-def check_warnings(case, printed, steps):
-    """Compare the names in a run's warnings with those that its task calls for."""
+def names_parameter(task, error):
+    """Return whether an error names a parameter of the task that hpcdist would not train or tie."""
+    endings = [NAMED[cause] for cause in (task.kind, *task.traits) if cause in NAMED]
+    is_refusal = "not trained despite a gradient" in error or "would be trained apart" in error
+    return is_refusal and any(all(name in error for name in names) for names in endings)
+
+
+def check_accepted(case, printed, steps):
+    """Check that a completed run had no reason for a refusal, and no warning about a parameter."""
     task = case.task
     assert (f"add --loss {BINARY}" in printed) == (task.kind == "real_mask"), printed
-    warnings = "\n".join(line for line in printed.splitlines() if "warning:" in line)
-    names = {name for name, _ in task.model().named_parameters()} | {"listed", "log_variance"}
-    endings = tuple(ending for cause in (task.kind, *task.traits) for ending in NAMED.get(cause, ()))
-    expected = {name for name in names if name.endswith(endings)}
-    named = {name for name in names if re.search(rf"\b{re.escape(name)}\b", warnings)}
-    assert named <= expected, f"warnings without cause about {named - expected}:\n{warnings}"
+    causes = {task.kind, *task.traits} & NAMED.keys()
     if steps <= (case.ranks if case.settings.get("preset") else 1):  # perhaps no rank has made a second pass
-        expected = {name for name in expected if not name.endswith(NAMED["unfrozen"])}
-    assert expected <= named, f"no warning names {expected - named}:\n{warnings}"
-
-
-def is_expected(task):
-    """Return whether the task has a parameter that hpcdist does not train or tie."""
-    return bool({task.kind, *task.traits} & NAMED.keys())
+        causes.discard("unfrozen")
+    assert not causes, f"the run was not refused for {causes}"
+    warnings = "\n".join(line for line in printed.splitlines() if "warning:" in line)
+    named = {name for name, _ in task.model().named_parameters() if re.search(rf"\b{re.escape(name)}\b", warnings)}
+    assert not named, f"warnings without cause about {named}:\n{warnings}"

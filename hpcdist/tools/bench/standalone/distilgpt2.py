@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ def data(sequences: int = 1) -> tuple[list[dict[str, torch.Tensor]], ...]:
     ranks = torch.distributed.get_world_size() if torch.distributed.is_initialized() else MPI.COMM_WORLD.size
     tokens = torch.randint(VOCABULARY, (ranks * sequences, TOKENS), generator=torch.Generator().manual_seed(0))
     samples = [{"input_ids": each, "labels": each} for each in tokens]
-    return samples, samples
+    return samples, deepcopy(samples)
 
 
 short_steps = partial(data, 2)  # 128 tokens per rank
