@@ -29,6 +29,7 @@ from hpcdist.util.storage import NO_SPACE, is_transient
 LONG_READ = 4 << 10  # bytes from which a system call or a chunk costs less than its contents
 LARGEST_BAND = 384 << 20  # bytes in memory; a larger band passes through a temporary file
 SOURCE_CACHES = 256 << 20  # bytes of cached chunks, for all sources of a virtual dataset together
+MOST_NEIGHBOURS = 8  # samples that may be decompressed for each one that is used
 SOURCE_SLOTS = 521  # of each source's cache; HDF5's default
 
 Selection = tuple[slice, ...]
@@ -105,6 +106,12 @@ class Chunking:
         if self.height == 1:
             return self.has_short_pieces and self.nbytes < LONG_READ
         return bool(self.filters) or self.has_short_pieces
+
+    def is_too_slow(self, shape: tuple[int, ...], cache: int) -> bool:
+        """Return whether each random sample decompresses many others, as an array of `shape` exceeds the `cache`."""
+        if not self.filters or self.height <= MOST_NEIGHBOURS:
+            return False
+        return self.nbytes * math.prod(-(-size // step) for size, step in zip(shape, self.shape, strict=False)) > cache
 
     def band_of(self, row: int, rows: int) -> range:
         """Return the band of `row`, in an array with this many `rows`."""

@@ -5,10 +5,9 @@
 
 from __future__ import annotations
 
-import math
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 
@@ -18,14 +17,17 @@ from hpcdist.checkpoint.fence import acquired
 from hpcdist.checkpoint.hdf5 import open_hdf5
 from hpcdist.data.chunks import Chunking, missing_filters, require_filters
 from hpcdist.util.atomic_files import DIGITS, opened
+from hpcdist.util.caches import protect
 from hpcdist.util.paths import GivenPath, as_given
-from hpcdist.util.storage import TRANSIENT, error_number, is_file, matching, retried
+from hpcdist.util.storage import TRANSIENT, error_number, is_file, matching, retried, stamp
 from hpcdist.util.text_files import printable
 
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SMALLEST_USER_BLOCK = 512  # bytes; the signature may follow a block of this size times a power of two
 SPARE_DESCRIPTORS = 512
 MOST_LINKS = 64  # a longer chain of links and virtual datasets is taken for a cycle
+PROBES = 16  # places in a file that are compared if only its ctime has changed
+PROBE_BYTES = 512
 COPY_NAME = "data-copy-{}.h5"  # with random digits; see `data.copies`
 
 Checked = Mapping[tuple[str, str, int, int], Chunking]  # by a source's file, dataset, size and modification time
@@ -48,7 +50,7 @@ def naming_errors(where: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error_number(error):
+        if error_number(error) or isinstance(error, FileChangedError):
             raise
         raise OSError(f"{where} cannot be read: {error}") from error
 
@@ -88,36 +90,10 @@ def open_file(path: Path, cache: int = 0) -> h5py.File:
 def remove_abandoned_copies(folder: Path) -> None:
     """Delete the automatic copies that killed launches have left in `folder`. An empty one may not be locked yet."""
     for path in matching(folder, COPY_NAME.format("[0-9a-f]" * DIGITS)):
+        protect(path)  # earlier releases gave it the mode of its source
         with suppress(OSError), opened(path, os.O_RDWR) as descriptor:
             if os.fstat(descriptor).st_size and acquired(descriptor, folder):
                 path.unlink()
-
-
-def unwritten_note(array: h5py.Dataset) -> str:
-    """Return a warning if HDF5 supplies fill values for a part of `array`, and otherwise ""."""
-    if not array.size or array.external:
-        return ""
-    if array.is_virtual:
-        layout = array.id.get_create_plist()
-        spaces = (layout.get_virtual_vspace(index) for index in range(layout.get_virtual_count()))
-        share = sum(array.size if _is_unlimited(space) else space.get_select_npoints() for space in spaces) / array.size
-    elif array.chunks:
-        chunks = math.prod(math.ceil(size / length) for size, length in zip(array.shape, array.chunks, strict=True))
-        share = array.id.get_num_chunks() / chunks
-    else:
-        share = bool(array.id.get_storage_size())
-    if share >= 1:
-        return ""
-    return (
-        f"warning: {as_given(array.file.filename)}: {100 * (1 - share):.3g} % of {array.name[1:]} "
-        "was never written, and is read "
-        f"as the fill value {array.fillvalue}; check that the program that wrote the file has finished"
-    )
-
-
-def _is_unlimited(space: h5py.h5s.SpaceID) -> bool:
-    is_regular = space.get_select_type() == h5py.h5s.SEL_HYPERSLABS and space.is_regular_hyperslab()
-    return is_regular and any(h5py.h5s.UNLIMITED in numbers for numbers in space.get_regular_hyperslab())
 
 
 def close_file(file: h5py.File) -> None:
@@ -131,6 +107,76 @@ def close_file(file: h5py.File) -> None:
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), file.id.get_vfd_handle(), inheritable=False)
     file.close()
+
+
+class FileChangedError(OSError):
+    """A file has changed while it was open, so what has just been read may be anything."""
+
+    @classmethod
+    def of(cls, path: Path) -> FileChangedError:
+        """Return the error for the file `path`."""
+        advice = "leave it as it is while it is in use, and write new data under another name"
+        return cls(f"{as_given(str(path))} has changed since it was opened; {advice}")
+
+
+class FileWatch:
+    """Notices that the files behind open datasets have been written to. Call `check` after each read.
+
+    A file that HDF5 holds open may be renamed, replaced or deleted. The sources of virtual datasets and external
+    storage must keep their names, because HDF5 opens them only when it needs them.
+
+    Args:
+        file: The open file.
+        arrays: Its datasets that will be read.
+        status: That of `file` from before it was opened.
+        sources: The `status` of `SourceFiles`.
+    """
+
+    def __init__(
+        self,
+        file: h5py.File,
+        arrays: Sequence[h5py.Dataset],
+        status: os.stat_result,
+        sources: Mapping[Path, os.stat_result],
+    ) -> None:
+        self._files = [_WatchedFile(Path(file.filename), status, file.id.get_vfd_handle())]
+        descriptors = {}
+        if sources and not any(array.is_virtual or array.external for array in arrays):
+            handles = (array.file.id.get_vfd_handle() for array in arrays)
+            descriptors = {stamp(os.fstat(handle))[:3]: handle for handle in handles}
+        self._files += [_WatchedFile(path, known, descriptors.get(stamp(known)[:3])) for path, known in sources.items()]
+
+    def check(self) -> None:
+        """Raise `FileChangedError` if a file has changed. A writer sets the file's times before its contents."""
+        for file in self._files:
+            if file.has_changed():
+                raise FileChangedError.of(file.path)
+
+
+class _WatchedFile:
+    def __init__(self, path: Path, status: os.stat_result, descriptor: int | None) -> None:
+        self.path = path
+        self._target = str(path.absolute()) if descriptor is None else descriptor  # user code may change the folder
+        self._status = status
+        self._probes = None if descriptor is None else self._probe(descriptor)
+
+    def _probe(self, descriptor: int) -> list[bytes]:
+        return [os.pread(descriptor, PROBE_BYTES, self._status.st_size * part // PROBES) for part in range(PROBES)]
+
+    def has_changed(self) -> bool:
+        try:
+            now = os.stat(self._target)
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+        if (now.st_size, now.st_mtime_ns) != (self._status.st_size, self._status.st_mtime_ns):
+            return True
+        if isinstance(self._target, str):
+            return now.st_ino != self._status.st_ino
+        # `cp -p` may restore the mtime, but a rename or chmod changes the ctime too.
+        if now.st_ctime_ns != self._status.st_ctime_ns and self._probe(self._target) != self._probes:
+            return True
+        self._status = now
+        return False
 
 
 class SourceFiles:
@@ -195,21 +241,20 @@ class SourceFiles:
         return Chunking()
 
     def _follow_storage(self, file: h5py.File, array: h5py.Dataset, depth: int) -> Chunking:
-        access = array.id.get_access_plist()  # it has the prefixes of the environment, with ${ORIGIN} expanded
         if array.is_virtual:
-            prefixes = f"{os.environ.get('HDF5_VDS_PREFIX', '')}:{os.fsdecode(access.get_virtual_prefix())}"
             sources = []
-            for first_row, file_name, name in _virtual_sources(array):
+            for _, first_row, file_name, name in virtual_sources(array):
                 if file_name == ".":
                     sources.append((first_row, self._follow(file, name, depth + 1)))
                 else:
-                    sources.append((first_row, self._enter(self._find(file, file_name, prefixes), name, depth)))
+                    path = self._find(file, file_name, _virtual_prefixes(array))
+                    sources.append((first_row, self._enter(path, name, depth)))
             return Chunking.of_sources(sources, array.ndim)
         remaining = (array.size or 0) * array.id.get_type().get_size()
         for file_name, offset, size in array.external or ():
             if used := min(size, remaining):
                 self._references += 1
-                path = Path(os.fsdecode(access.get_efile_prefix()), file_name)
+                path = Path(os.fsdecode(array.id.get_access_plist().get_efile_prefix()), file_name)
                 if not is_file(path) or self.status.setdefault(path, path.stat()).st_size < offset + used:
                     raise self._missing(f"{offset + used} bytes in {path}, which is missing or shorter; restore it")
             remaining -= used
@@ -218,17 +263,10 @@ class SourceFiles:
         return chunking
 
     def _find(self, file: h5py.File, name: str, prefixes: str) -> Path:
-        """Search for a file in the order of HDF5, which tries only the last part of an absolute name that fails."""
-        own = GivenPath(as_given(file.filename))
-        folders = [Path(prefix) for prefix in prefixes.split(":") if prefix]
-        folders += [own.parent, Path(), own.resolve().parent]
-        paths = [folder / name for folder in folders]
-        if os.path.isabs(name):
-            paths = [Path(name), *(folder / Path(name).name for folder in folders)]
-        for path in paths:
-            if is_file(path):
-                return path
-        raise self._missing(f"the file {name}, which was not found; restore it as {own.parent / name}")
+        if path := _search(file, name, prefixes):
+            return path
+        folder = GivenPath(as_given(file.filename)).parent
+        raise self._missing(f"the file {name}, which was not found; restore it as {folder / name}")
 
     def _enter(self, path: Path, name: str, depth: int) -> Chunking:
         self._references += 1
@@ -247,8 +285,31 @@ class SourceFiles:
         return self._entered[str(path), name]
 
 
-def _virtual_sources(array: h5py.Dataset) -> Iterator[tuple[int, str, str]]:
-    """Yield the first row, the file and the dataset of each source. In a pattern, %b is the number of a block."""
+def _search(file: h5py.File, name: str, prefixes: str) -> Path | None:
+    """Search for a file in the order of HDF5, which tries only the last part of an absolute name that fails."""
+    own = GivenPath(as_given(file.filename))
+    folders = [Path(prefix) for prefix in prefixes.split(":") if prefix]
+    folders += [own.parent, Path(), own.resolve().parent]
+    paths = [folder / name for folder in folders]
+    if os.path.isabs(name):
+        paths = [Path(name), *(folder / Path(name).name for folder in folders)]
+    return next(filter(is_file, paths), None)
+
+
+def _virtual_prefixes(array: h5py.Dataset) -> str:
+    expanded = array.id.get_access_plist().get_virtual_prefix()  # that of the environment, with ${ORIGIN} filled in
+    return f"{os.environ.get('HDF5_VDS_PREFIX', '')}:{os.fsdecode(expanded)}"
+
+
+def find_virtual_source(array: h5py.Dataset, name: str) -> Path:
+    """Return the path of the source file that a virtual dataset calls `name`."""
+    if name == ".":
+        return Path(array.file.filename)
+    return _search(array.file, name, _virtual_prefixes(array)) or Path(name)
+
+
+def virtual_sources(array: h5py.Dataset) -> Iterator[tuple[int, int, str, str]]:
+    """Yield each source's mapping number, first row, file and dataset. In a pattern, %b is the number of a block."""
     layout = array.id.get_create_plist()
     for index in range(layout.get_virtual_count()):
         space = layout.get_virtual_vspace(index)
@@ -263,7 +324,7 @@ def _virtual_sources(array: h5py.Dataset) -> Iterator[tuple[int, str, str]]:
                     first_rows = [starts[0]] * len(places) if axis else [*places]
         for block, first_row in enumerate(first_rows):
             file_name, name = (_filled_in(pattern, block) for pattern in names)
-            yield first_row, file_name, name
+            yield index, first_row, file_name, name
 
 
 def _filled_in(pattern: str, block: int) -> str:

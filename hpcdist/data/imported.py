@@ -1,4 +1,4 @@
-"""An HDF5 file with other names as a data set: read from the launch's copy, or else imported as it is read."""
+"""An HDF5 file that needs an import, as a data set: read from the launch's copy, or else imported as it is read."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import numpy as np
 from hpcdist.checkpoint.hdf5 import SparseMemoryFile
 from hpcdist.data import dataset, hdf5_arrays, importing
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.files import SourceFiles, close_file, open_file
 from hpcdist.data.importing import Contents
 from hpcdist.data.tables.table_options import TableOptions
 
@@ -25,10 +26,28 @@ class ImportedDataset(Dataset):
         super().__init__(path)
 
     def _open_source(self) -> h5py.File:
-        with importing.advising_import():
+        with importing.advising_import(self.path, self._options):
             contents = importing.contents_of_hdf5(self.path, self._options, dataset.CACHE)
         self.reading = ascii((self._options, importing.VERSION, hdf5_arrays.describe_sources(self.path)))
         return h5py.File(_UnwrittenFile(contents), "r")
+
+    def _watch_files(self) -> None:
+        self._watch = None  # the import watches its source
+
+    @property
+    def is_too_slow(self) -> bool:
+        """See `Dataset`."""
+        file = open_file(self.path)
+        try:
+            chunkings = SourceFiles(file, self.datasets[: 2 if self.target_shape else 1]).chunking
+            return any(
+                chunking.transposed().is_too_slow(file[name].shape[::-1], dataset.CACHE)
+                if "MATLAB_class" in file[name].attrs
+                else chunking.is_too_slow(file[name].shape, dataset.CACHE)
+                for name, chunking in chunkings.items()
+            )
+        finally:
+            close_file(file)
 
 
 class _UnwrittenFile(SparseMemoryFile):

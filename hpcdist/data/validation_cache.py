@@ -18,7 +18,7 @@ from xxhash import xxh3_128_hexdigest
 from hpcdist.data.dataset import BlockSummary, Dataset
 from hpcdist.data.validation import apply_summaries, validate_all
 from hpcdist.util.atomic_files import write_text
-from hpcdist.util.caches import cached_file, is_trusted, user_cache, why_unwritable
+from hpcdist.util.caches import cached_file, is_trusted, protect_cache, user_cache, why_unwritable
 from hpcdist.util.notes import log_once
 from hpcdist.util.storage import patiently, resolved, stamp
 
@@ -43,6 +43,8 @@ def entry_for(data: Dataset) -> Path | None:
 
     Call this before the validation, so that a change during it leads to another entry.
     """
+    with suppress(OSError):
+        protect_cache(user_cache())  # also for a run that stores nothing there
     if data.copy:  # it lasts for one launch, and its source may be another node's file of this name
         return None
     try:

@@ -1,6 +1,6 @@
-"""Give all ranks a contiguous copy of an HDF5 file that cannot be shuffled cheaply, or that has other names.
+"""Give all ranks a contiguous copy of an HDF5 file that cannot be shuffled cheaply, or that needs an import.
 
-The order of the samples depends on the file alone. A launch without its copy reads the file itself in that order.
+A launch without its copy reads the file itself in the same order, unless that would be far too slow.
 """
 
 from __future__ import annotations
@@ -30,31 +30,28 @@ from hpcdist.util.storage import is_file, patiently, retried
 
 logger = logging.getLogger(__name__)
 
+IMPORTED = "its datasets have other names or packed values"
+
 T = TypeVar("T")
 FolderCheck = Callable[[Path], None]  # raises `ValueError` if the run must not read from a folder
 
 
-def read_from_copy(
-    comm: MPI.Intracomm, data: Dataset, folder: Path, check_folder: FolderCheck, is_fully_shuffled: bool
-) -> None:
-    """Make `data` read from a new copy, which lasts until it is closed, or else warn of the harm. Collective.
+def read_from_copy(comm: MPI.Intracomm, data: Dataset, folder: Path, check_folder: FolderCheck) -> None:
+    """Make `data` read from a new copy, which lasts until it is closed, if one can be made. Collective.
 
     Args:
         comm: All ranks.
         data: A data set whose layout is costly.
         folder: The folder for the copy.
         check_folder: The check of that folder on each rank.
-        is_fully_shuffled: Whether a stored run shuffles all samples even above the limit.
     """
     contents = Contents({f"{split}/{name}": data.rows(split, name) for split in data.sizes for name in "xy"}, {})
     try:
         if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
             raise NoCopyError(excess)
-        data.block = data.window = 1
         copy = _written(comm, lambda: contents, folder, check_folder)
     except NoCopyError as error:
-        if comm.rank == 0:
-            _warn_of_no_copy(data.path, data.harm(is_fully_shuffled), str(error), data.is_regression)
+        _do_without_copy(comm, data, data.harm, str(error))
         return
     _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
     on_all(comm, lambda: data.read_from(copy.path))
@@ -63,7 +60,7 @@ def read_from_copy(
 def open_imported(
     comm: MPI.Intracomm, source: Path, options: TableOptions, folder: Path | None, check_folder: FolderCheck
 ) -> Dataset:
-    """Open an HDF5 file with other names, through a new copy in `folder` if one is given and has space. Collective.
+    """Import an HDF5 file, through a new copy in `folder` if one is given and has space. Collective.
 
     Raises:
         AgreedError: On all ranks, if the file holds no data set, or its copy would exceed the limit.
@@ -74,21 +71,20 @@ def open_imported(
         copy = _written(comm, partial(_import, source, options), folder, check_folder)
     except NoCopyError as error:
         data = on_all(comm, lambda: ImportedDataset(source, options))
-        if comm.rank == 0:
-            harm = "its datasets have other names, so each sample is imported whenever it is read, which is slow"
-            _warn_of_no_copy(source, harm, str(error), is_regression=False)
+        harm = f"{IMPORTED}, so each sample is imported whenever it is read, which is slow"
+        _do_without_copy(comm, data, lambda: harm, str(error))
         return data
     try:
         data = on_all(comm, lambda: ImportedDataset(source, options, copy.path))
     except BaseException:
         copy.remove()
         raise
-    _hand_over(comm, copy, data, "its datasets have other names")
+    _hand_over(comm, copy, data, IMPORTED)
     return data
 
 
 def can_read_directly(comm: MPI.Intracomm, source: Path, options: TableOptions) -> bool:
-    """Return whether all ranks see a file with other names, and its samples fit into the chunk cache. Collective."""
+    """Return whether all ranks see a file that needs an import, and it fits into the chunk cache. Collective."""
     is_small = on_root(comm, lambda: hdf5_arrays.chosen_bytes(source, options) <= CACHE)
     return is_small and all(comm.allgather(on_all(comm, lambda: _sees(source))))
 
@@ -97,11 +93,11 @@ def _import(source: Path, options: TableOptions) -> Contents:
     def require_within_limit(nbytes: int) -> None:
         if excess := copies.excess(nbytes):
             raise AgreedError(
-                f"{source} lacks train/x, train/y, test/x or test/y, and is not imported, because {excess}; run "
-                f"`{import_command(source)}`, and train on NEW.h5"
+                f"{source} needs an import, because {IMPORTED}, but {excess}; run `{import_command(source)}`, and "
+                "train on NEW.h5"
             )
 
-    with importing.advising_import():
+    with importing.advising_import(source, options):
         require_within_limit(hdf5_arrays.chosen_bytes(source, options))  # before any sample is read
         contents = importing.contents_of_hdf5(source, options)
     require_within_limit(contents.layout.nbytes)
@@ -169,7 +165,14 @@ def _refusal(check_folder: FolderCheck, folder: Path) -> str:
     return ""
 
 
-def _warn_of_no_copy(source: Path, harm: str, reason: str, is_regression: bool) -> None:
-    """Warn once, although a launch may open its data set several times."""
-    advice = f"To avoid this, run `{import_command(source, is_regression)}`, and start new runs on NEW.h5"
-    log_once(logger, f"hpcdist: warning: {source}: {harm}. It is not copied, because {reason}. {advice}")
+def _do_without_copy(comm: MPI.Intracomm, data: Dataset, harm: Callable[[], str], reason: str) -> None:
+    """Set the `shuffle_refusal` of `data`, or else warn once, although a launch may open its data set several times."""
+    command = import_command(data.path, data.is_regression)
+    if on_root(comm, lambda: data.is_too_slow):
+        data.shuffle_refusal = (
+            f"{data.path} has large compressed chunks, so each step would decompress much of the file. It is not "
+            f"copied, because {reason}. Run `{command}`, and give NEW.h5 to --data"
+        )
+    elif comm.rank == 0:
+        advice = f"To avoid this, run `{command}`, and start new runs on NEW.h5"
+        log_once(logger, f"hpcdist: warning: {data.path}: {harm()}. It is not copied, because {reason}. {advice}")

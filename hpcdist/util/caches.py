@@ -19,7 +19,7 @@ from pathlib import Path
 from hpcdist.util.atomic_files import new_draft
 from hpcdist.util.attribute_cache import refresh_name
 from hpcdist.util.launcher_variables import world_rank
-from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, make_folder, patiently, poll_intervals, retried
+from hpcdist.util.storage import NO_SPACE, TRANSIENT, is_file, make_folder, matching, patiently, poll_intervals, retried
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +76,14 @@ def protect(path: Path) -> None:
             patiently(lambda: path.chmod(stat.S_IMODE(status.st_mode) & ~OF_OTHERS))
 
 
+def protect_cache(folder: Path) -> None:
+    """Make a cache folder private, with the data sets that earlier releases have left readable in it."""
+    with suppress(OSError):
+        if (status := _status(folder)) and status.st_mode & OF_OTHERS:
+            for path in (*matching(folder, "*.h5"), folder):
+                protect(path)
+
+
 @retried
 def _status(path: Path, follow_symlinks: bool = True) -> os.stat_result | None:
     try:
@@ -96,7 +104,7 @@ def cached_file(path: Path, make: Callable[[Path], object], is_intact: Callable[
         return bool(status and is_trusted(status) and is_intact(path))
 
     patiently(lambda: make_folder(path.parent))
-    protect(path.parent)  # first, because `make` creates its files with the umask
+    protect_cache(path.parent)  # first, because `make` creates its files with the umask
     if is_usable():
         protect(path)
         return path
@@ -144,8 +152,11 @@ def in_cache(name: str, make: Callable[[Path], object]) -> Path:
     try:
         path = user_cache() / name
         status = _status(path)
-        if not (status and is_trusted(status)) and (refusal := why_unwritable(path.parent)):
-            raise refusal
+        if not (status and is_trusted(status)):
+            if refusal := why_unwritable(path.parent):
+                raise refusal
+            if (folder := _status(path.parent)) and folder.st_uid != os.geteuid() and folder.st_mode & OF_OTHERS:
+                raise PermissionError(errno.EACCES, "it belongs to another user, so it cannot be made private")
     except OSError as error:
         path = _other_cache(_substitute.get(), Path.cwd(), error.strerror) / name
     return cached_file(path, make)

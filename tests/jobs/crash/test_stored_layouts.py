@@ -39,7 +39,7 @@ def exceed_quota(arrays):
     raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
 importing.blocks_by_name = exceed_quota
-{PROGRAM}"""
+{PROGRAM.replace("'dataset.CACHE': 16384", "'dataset.CACHE': 1 << 20")}"""
 GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
 TRAIN = "train --batch 30 --epochs 2 --warmup 2 --algorithm ring --checkpoint-every 4 --checkpoint-mode wait"
 
@@ -126,15 +126,10 @@ def test_jobs_on_staged_data_learn_the_same_bits_and_leave_no_copy(tmp_path, con
 
 
 @pytest.mark.soak
-def test_a_replay_has_the_order_of_its_run_below_and_above_the_limit(tmp_path):
+def test_a_replay_needs_a_copy_like_its_run(tmp_path):
     stored_layouts.write(tmp_path / "data.h5", **GZIP)
-    programs = {"below": PROGRAM, "above": f"from hpcdist.data import copies; copies.LIMIT = 0\n{PROGRAM}"}
-    digests = {}
-    for first, second in (("below", "above"), ("above", "below")):
-        line = f"train --preset local-sgd --data data.h5 --out {first}-run"
-        assert launch(tmp_path, line, program=programs[first])[0] == 0
-        line = f"train --replay {first}-run/decisions.jsonl --out {first}-again"
-        assert launch(tmp_path, line, program=programs[second])[0] == 0
-        paths = (tmp_path / f"{first}-{name}" / "summary.json" for name in ("run", "again"))
-        (digests[first],) = {json.loads(path.read_text())["digest"] for path in paths}
-    assert digests["below"] != digests["above"]
+    assert launch(tmp_path, "train --preset local-sgd --data data.h5 --out run")[0] == 0
+    replay = "train --replay run/decisions.jsonl --out again"
+    assert launch(tmp_path, replay, program=f"from hpcdist.data import copies; copies.LIMIT = 0\n{PROGRAM}")[0] == 2
+    assert launch(tmp_path, replay)[0] == 0
+    assert len({json.loads((tmp_path / out / "summary.json").read_text())["digest"] for out in ("run", "again")}) == 1

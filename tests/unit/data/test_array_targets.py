@@ -74,7 +74,7 @@ def test_they_count_towards_the_limits_on_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(dataset, "CACHE", 70_000)
     y = np.ones((10, 1000))
     with Dataset(stored(tmp_path, "h5", y)) as data:
-        assert (data.nbytes, len(data.blocks()), data.block, data.window) == (X.nbytes + y.nbytes, 20, 2, 2)
+        assert (data.nbytes, len(data.blocks()), *data.file_windows) == (X.nbytes + y.nbytes, 20, 2, 2)
 
 
 def test_netcdf_fields_are_unpacked(tmp_path):

@@ -150,32 +150,6 @@ def test_an_unchanged_source_is_hashed_once(tmp_path, monkeypatch):
     assert importing.cached(path) != first
 
 
-@pytest.mark.parametrize("kind", ["chunked", "contiguous", "virtual", "complete"])
-@pytest.mark.parametrize("way", ["scan", "import"])
-def test_samples_that_were_never_written_draw_a_warning(tmp_path, caplog, kind, way):
-    path = tmp_path / "data.h5"
-    with h5py.File(path, "w") as file:
-        file["train/y"] = file["test/y"] = np.arange(40) % 2
-        file["test/x"] = np.ones((40, 3), "f")
-        if kind == "virtual":
-            layout = h5py.VirtualLayout((40, 3), "f")
-            layout[:30] = h5py.VirtualSource(".", "test/x", (40, 3))[:30]
-            file.create_virtual_dataset("train/x", layout)
-        elif kind == "contiguous":
-            file.create_dataset("train/x", (40, 3), "f")
-        else:
-            x = file.create_dataset("train/x", (40, 3), "f", chunks=(10, 2), compression="gzip")
-            x[: 30 if kind == "chunked" else 40] = 1
-    if way == "scan":
-        with Dataset(path) as data:
-            validate_all(data)
-        said = caplog.text
-    else:
-        said = cli_output(command, "import", path, "-o", tmp_path / "out.h5")
-    assert ("never written" in said) == (kind != "complete")
-    assert (f"{100 if kind == 'contiguous' else 25} % of train/x" in said) == (kind != "complete")
-
-
 def test_a_source_that_is_too_short_is_named(tmp_path):
     with h5py.File(tmp_path / "data.h5", "w") as file:
         file["train/y"] = file["test/y"] = np.arange(40) % 2

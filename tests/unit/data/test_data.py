@@ -75,7 +75,7 @@ FORMS = {
     "fewer labels": ({"train_y": Y[:-3]}, "train/x has 320 samples and train/y 317 labels"),
     "text": ({"train_x": X.astype("S4")}, "train/x is .*; samples must be real numbers"),
     "complex": ({"test_x": X[:80].astype(complex)}, "test/x is complex128"),
-    "samples without axes": ({"train_x": X[:, 0]}, r"train/x is float32 \(320,\); samples must be real numbers"),
+    "samples without axes": ({"train_x": X[0, 0]}, r"train/x is float32 \(\); samples must be real numbers"),
     "empty samples": ({"train_x": X[:, :0]}, r"train/x is float32 \(320, 0\)"),
     "an empty part": ({"test_x": X[:0], "test_y": Y[:0]}, "test has no samples"),
     "other samples": ({"test_x": X[:80, :7]}, r"of train/x has shape \(8,\), one of test/x \(7,\)"),
@@ -173,7 +173,7 @@ def test_compressed_samples_larger_than_the_cache_produce_a_warning(
     with Dataset(path) as data:
         assert data.is_costly
         assert "train/x has compressed or filtered chunks of [64, 8]" in data.harm()
-        assert "shuffled only in windows of 64" in data.harm()
+        assert data.is_too_slow
 
 
 def test_non_hdf5_file_is_named_in_the_error(tmp_path: Path) -> None:
@@ -252,7 +252,7 @@ def test_block_sampling_shuffles_within_windows(count: int, block: int, window: 
     assert epochs[0].tolist() != epochs[1].tolist()
 
 
-def test_compressed_dataset_larger_than_the_cache_is_read_in_blocks(
+def test_only_stored_runs_read_a_large_compressed_dataset_in_windows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dataset, "CACHE", 40_000)
@@ -262,8 +262,8 @@ def test_compressed_dataset_larger_than_the_cache_is_read_in_blocks(
             file.create_dataset(f"{split}/x", data=x, chunks=(50, 8), compression="gzip")
             file[f"{split}/y"] = y
     with Dataset(tmp_path / "packed.h5") as data:
-        assert (data.block, data.window) == (50, 12)
-        assert "in windows of 600" in data.harm()
+        assert (data.block, data.window) == (1, 1)
+        assert data.file_windows == (50, 12)
 
 
 def test_prefetcher_returns_the_requested_samples_whatever_was_announced(

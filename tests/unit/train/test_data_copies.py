@@ -1,4 +1,4 @@
-"""The automatic copy of an HDF5 file: its one launch, its limit, and the order of the samples without it."""
+"""The automatic copy of an HDF5 file: its one launch, its limit, and what happens without it."""
 
 import errno
 import json
@@ -21,7 +21,7 @@ from hpcdist.train import data_copies, run
 from hpcdist.train.inputs import data_metadata, open_data
 from hpcdist.train.reporter import Reporter
 from hpcdist.train.settings.config import Config
-from hpcdist.util import notes
+from hpcdist.util import caches, notes
 
 TRAIN = "train --model softmax --batch 30 --warmup 2 --learning-rate 0.05 --lr-schedule constant --resume auto"
 GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
@@ -128,10 +128,31 @@ def test_a_launch_deletes_the_copy_of_a_killed_one_but_not_of_a_live_one():
     live = copies.Copy(copies.new_path(checkpoints))
     live.prepare()
     live.write(importing.Contents({"x": np.zeros(3)}, {}))
+    live.path.chmod(0o644)  # as earlier releases made it
     shutil.copy(live.path, copies.new_path(checkpoints))
     train()
     assert stored_copies() == [live.path]
+    assert live.path.stat().st_mode & 0o777 == 0o600
     live.remove()
+
+
+def test_any_run_makes_the_cache_of_an_earlier_release_private():
+    old = Path("cache/hpcdist/table-0-v7.h5")
+    old.parent.mkdir(parents=True)
+    old.touch()
+    old.chmod(0o644)
+    old.parent.chmod(0o755)
+    write(chunks=None)
+    train()
+    assert [path.stat().st_mode & 0o777 for path in (old, old.parent)] == [0o600, 0o700]
+
+
+def test_no_import_is_written_into_another_users_open_cache(monkeypatch):
+    Path("cache/hpcdist").mkdir(parents=True)
+    Path("cache/hpcdist").chmod(0o777)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with caches.substitute_cache(Path("own")):
+        assert caches.in_cache("data.h5", Path.touch) == Path("own/data.h5")
 
 
 @pytest.mark.parametrize("options", [{"chunks": (50, 4, 4, 3)}, {"chunks": (1, 4, 4, 3), "compression": "gzip"}])
@@ -159,9 +180,10 @@ def unshared(comm, directory, topology):
         ("train.data_copies.outsiders_of", unshared, "not all nodes see"),
     ],
 )
-def test_without_a_copy_a_file_trains_to_the_same_bits_with_one_warning(
+def test_without_a_copy_a_cached_file_trains_to_the_same_bits_with_one_warning(
     monkeypatch, caplog, names, name, value, reason
 ):
+    monkeypatch.setattr(dataset, "CACHE", 1 << 20)
     write(names=names, **GZIP)
     train("first")
     monkeypatch.setattr(f"hpcdist.{name}", value)
@@ -173,36 +195,57 @@ def test_without_a_copy_a_file_trains_to_the_same_bits_with_one_warning(
     assert loss("run") == loss("first")
 
 
-def test_above_the_limit_a_file_trains_in_windows_with_one_warning(monkeypatch, caplog):
+@pytest.mark.parametrize("layout", [{}, {"names": OTHER}, {"sources": 2}], ids=str)
+@pytest.mark.parametrize("line", ["--out run", "--out run --dry-run", "--study run"])
+def test_without_a_copy_a_large_compressed_file_is_refused(monkeypatch, layout, line):
+    write(**layout, **GZIP)
+    monkeypatch.setattr(importing, "blocks_by_name", no_space)
+    output = " ".join(hpcdist(f"train --model softmax --data data.h5 {line}", code=2).split())
+    assert "quota exceeded" in output
+    assert "`hpcdist data import data.h5 -o NEW.h5`" in output
+    assert not Path("run").exists()
+
+
+def test_above_the_limit_only_chunks_of_few_samples_are_read(monkeypatch):
     write()
     train("first")
     monkeypatch.setattr(copies, "LIMIT", 100_000)
+    assert "for an automatic copy" in train(code=2)
+    write(**GZIP | {"chunks": (4, 4, 4, 3)})
     train()
-    (warning,) = caplog.messages
-    assert "shuffled only in windows of 40" in warning
-    assert "for an automatic copy" in warning
-    assert loss("run") != loss("first")
+    assert loss("run") == loss("first")
 
 
-@pytest.mark.parametrize("limits", [(0, copies.LIMIT), (copies.LIMIT, 0)], ids=["windows", "full"])
-def test_a_run_keeps_its_order_when_a_copy_appears_or_is_lost(monkeypatch, limits):
-    write()
-    monkeypatch.setattr(copies, "LIMIT", limits[0])
+@each_naming
+@pytest.mark.parametrize("remedy", ["space", "import"])
+def test_a_run_that_is_refused_for_lack_of_a_copy_loses_nothing(monkeypatch, names, remedy):
+    write(names=names, order=">", **GZIP)
     train("whole", epochs=2)
     train()
-    monkeypatch.setattr(copies, "LIMIT", limits[1])
-    assert "as in the stored run" in train(epochs=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(importing, "blocks_by_name", no_space)
+        assert "--allow-changed-data" in train(epochs=2, code=2)
+        hpcdist("evaluate run")
+    hpcdist("data import data.h5 -o NEW.h5")
+    assert "resumed from" in train(data="data.h5" if remedy == "space" else "NEW.h5 --allow-changed-data", epochs=2)
     assert loss("run") == loss("whole")
 
 
-def test_a_run_that_recorded_no_order_keeps_the_windows_of_its_file(monkeypatch):
+@pytest.mark.parametrize("limit", [0, copies.LIMIT], ids=["without a copy", "with a copy"])
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_stored_run_keeps_its_windows(monkeypatch, limit, is_recorded):
+    def use_windows(comm, data, *arguments):
+        data.block, data.window = data.file_windows
+
     write()
     with monkeypatch.context() as patch:
-        patch.setattr(copies, "LIMIT", 0)
-        patch.setattr("hpcdist.train.inputs.windows_metadata", lambda data: {})
+        patch.setattr(data_copies, "read_from_copy", use_windows)  # as up to 0.11.0
+        if not is_recorded:
+            patch.setattr("hpcdist.train.inputs.windows_metadata", lambda data: {})
         train("whole", epochs=2)
         train()
-    train(epochs=2)
+    monkeypatch.setattr(copies, "LIMIT", limit)
+    assert "in windows of 40, as in the stored run" in train(epochs=2)
     assert loss("run") == loss("whole")
 
 
@@ -264,6 +307,7 @@ def test_a_file_with_other_names_gives_the_samples_of_its_copy_in_any_order(seed
 
 
 def test_after_a_failed_copy_the_source_is_read_through_a_large_cache(monkeypatch):
+    monkeypatch.setattr(dataset, "CACHE", 1 << 20)
     write(names=OTHER, **GZIP)
     monkeypatch.setattr(importing, "blocks_by_name", no_space)
     with open_data(MPI.COMM_SELF, Config(data="data.h5"), copy_folder=Path("run")):

@@ -57,7 +57,8 @@ def test_a_source_is_part_of_the_identity_and_must_exist(kind, name, monkeypatch
         os.utime(part, (1, 1))
         with Dataset(path) as after:
             assert validation_cache.entry_for(before) != validation_cache.entry_for(after)
-        validate_all(before)
+        with pytest.raises(OSError, match=r"part\.h5 has changed"):
+            validate_all(before)
     write(part, {})
     assert "v in part.h5" in hpcdist("data check all.h5", code=1)
     part.unlink()
@@ -126,7 +127,7 @@ def test_imports_notice_the_sources_that_they_use():
     write("virtual.h5", {"x": virtual("part.h5"), "y": Y, "unused": virtual("absent.h5")})
     write("linked.h5", {"train": h5py.ExternalLink("part.h5", "/")})
     outputs = set()
-    for factor in (1, 2):
+    for factor in (2, 3):
         os.utime(write("part.h5", {"v": X * factor}), (factor, factor))
         outputs.add(hpcdist("evaluate run --data virtual.h5"))
     assert len(outputs) == 2
