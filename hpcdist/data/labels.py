@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, Literal
 
 import numpy as np
@@ -89,30 +89,6 @@ def spelling_warnings(names: Sequence[str]) -> list[str]:
     """Return a warning if some classes look like typing errors."""
     alike = look_alikes(names)
     return [f"warning: separate classes differ only in case, spacing or punctuation: {quoted(alike)}"] if alike else []
-
-
-def warnings(what: str, classes: NDArray, names: list[str], fix: str) -> Iterator[str]:
-    """Yield warnings about labels that look like a continuous target, like identifiers, or like typing errors.
-
-    Args:
-        what: Where the labels come from, such as "column 'price'".
-        classes: The class of every sample.
-        names: The original label of each class; empty if the labels already were 0, 1, 2, ...
-        fix: Advice on how to choose other labels, which is appended to a warning.
-    """
-    count, samples = int(classes.max()) + 1, len(classes)
-    numbers = [name for name in names if name.lstrip("-").isdecimal()]
-    with_gaps = bool(names) and len(numbers) == count and int(names[-1]) - int(names[0]) >= count
-    if is_quantity(count, samples, with_gaps) and not are_evenly_filled(rows_per_class(classes)):
-        yield (
-            f"warning: {what} has {count} different values in {samples} samples, so it looks like a quantity or an "
-            f"identifier, but each value is a class; {fix}"
-        )
-    if count / 2 < len(numbers) < count:
-        text = sorted(set(names) - set(numbers))
-        yield f"warning: {what} mixes numbers with text, which becomes classes too: {quoted(text)}"
-    if alike := look_alikes(names):
-        yield f"warning: separate classes differ only in case, spacing or punctuation: {quoted(alike)}"
 
 
 def is_quantity(count: int, samples: int, with_gaps: bool) -> bool:

@@ -1,6 +1,6 @@
 """Write seeded tables with known values as spreadsheets, R and pandas do, and compare what the import reads.
 
-An import must give the values, or a warning or an error that names the deciding option. With that option it must give
+An import must give the values, or an error that names the deciding option. With that option it must give
 the values.
 
     PYTHONPATH=tests python -m soak.generated_tables FIRST COUNT
@@ -12,7 +12,7 @@ import random
 import sys
 import tempfile
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -204,25 +204,25 @@ def check(seed, folder):
     locale, write = LOCALES[luck.choice([*LOCALES])], luck.choice(WRITERS)
     encoding = write(path := folder / f"table-{seed}", written, locale, luck)
 
-    try:
-        source = importing.read(path, options=TableOptions(label=label.name, encoding=encoding))
-    except DataError as error:
-        outcome, wrong, messages = "refused", str(error), str(error)
-    else:
-        outcome, wrong = "warned", misread(source, columns, label)
-        messages = " ".join(note for note in source.notes if note.startswith("warning"))
-    if not wrong:
-        return "read"
-    remedies = {}
-    if "--decimal" in messages:
-        remedies["decimal"] = locale.decimal
-    if "--dates" in messages:
-        remedies["dates"] = "month-first" if locale.date.startswith("{0.month") else "day-first"
-    assert remedies, f"seed {seed}: {wrong}"
-    remedies.setdefault("dates", "month-first" if locale.date.startswith("{0.month") else "day-first")
-    wrong = misread(importing.read(path, options=TableOptions(label=label.name, **remedies)), columns, label)
-    assert not wrong, f"seed {seed}, with {remedies}: {wrong}"
-    return f"{outcome}, and read with the option"
+    options = TableOptions(label=label.name, encoding=encoding)
+    remedies = {
+        "decimal": locale.decimal,
+        "dates": "month-first" if locale.date.startswith("{0.month") else "day-first",
+    }
+    outcome = "read"
+    while True:
+        try:
+            source = importing.read(path, options=options)
+            break
+        except DataError as error:
+            named = [name for name in remedies if f"--{name} " in str(error)]
+            if not named:
+                raise
+            options = replace(options, **{named[0]: remedies.pop(named[0])})
+            outcome = "refused, and read with the option"
+    wrong = misread(source, columns, label)
+    assert not wrong, f"seed {seed}, with {options}: {wrong}"
+    return outcome
 
 
 def main(first, count):

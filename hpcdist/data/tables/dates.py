@@ -1,8 +1,7 @@
 """Parse the dates and times in a table's cells into seconds since 1970, in UTC.
 
 Dates may be ISO 8601, `2024/03/25`, `25.03.2024`, `25/03/2024`, `3/25/24`, `25-Mar-2024` or `Mar 25, 2024`, with or
-without a time. If a column does not show the order of day and month, the month is read first, with a warning; `--dates`
-sets the order.
+without a time.
 """
 
 from __future__ import annotations
@@ -43,15 +42,21 @@ class Dates:
         day_first: Whether 01/02/2024 is read as a day in February.
         example: A cell that would be another date in the other order, or "".
         is_proven: Whether a cell was valid only in this order.
-        year_first: A cell such as 24/03/01, if the dates lie much closer together when its first number is the year.
         short_year: A cell whose year of two digits could be in either century, or "".
     """
 
     def __init__(self, day_first: bool, as_spreadsheets: bool = True) -> None:
         self.day_first, self.example, self.is_proven = day_first, "", False
         self.short_year = ""
-        self.year_first = ""
         self._as_spreadsheets = as_spreadsheets
+        self._short_date = ""
+        self._extremes: list[tuple[float, float]] = []  # of dates such as 24/03/01: with the year last, and first
+
+    @property
+    def year_first(self) -> str:
+        """A cell such as 24/03/01, if all such dates are valid and closer together with the year first; else ""."""
+        as_read, with_year_first = np.ptp(self._extremes or [(0, 0)], 0)
+        return self._short_date if with_year_first < as_read else ""
 
     def parse(self, cells: pa.Array) -> NDArray[np.float64]:
         """Return the seconds of each text cell. Null cells give NaN, and so does the first cell that is no date."""
@@ -80,8 +85,9 @@ class Dates:
 
     def _compare_with_year_first(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
         other = _strptime(texts, form[2].join(("%y", "%m", "%d")) + form[len("%d/%m/%y") :])
-        if not np.isnan(other).any() and 2 * np.ptp(other) < np.nanmax(seconds) - np.nanmin(seconds):
-            self.year_first = self.year_first or texts[0].as_py()
+        is_read = ~np.isnan(seconds)
+        self._extremes += [(extreme(seconds[is_read]), extreme(other[is_read])) for extreme in (np.min, np.max)]
+        self._short_date = self._short_date or texts[0].as_py()
 
     def _compare_orders(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
         swapped = _strptime(texts, _AMBIGUOUS[not self.day_first][_AMBIGUOUS[self.day_first].index(form)])

@@ -54,7 +54,8 @@ def test_names_and_years_are_a_header(series):
 
 
 def test_a_first_sample_with_years_is_no_header():
-    assert read(*(f"p{row},{'AB'[row % 2]},{1990 + row},{1991 + row}" for row in range(30))).encoding.split.rows == 30
+    lines = [f"p{row},{'AB'[row % 2]},{1990 + row},{1991 + row}" for row in range(30)]
+    assert read(*lines, task="regression").encoding.split.rows == 30
 
 
 @pytest.mark.parametrize("header", ["class,a,b", "kind,a,label"])
@@ -97,7 +98,8 @@ def test_netcdf_values_are_decoded(marker):
     x, y = values(importing.read(Path("d.nc")))
     assert x.tolist() == [[11, 12], [12, 13], [13, 11]]
     assert y.tolist() == [10.5, 11.5, 12.5]
-    assert values(importing.read(Path("d.nc"), options=TableOptions(conventions=(RAW_VALUES,))))[0].min() == -99
+    raw = TableOptions(conventions=(RAW_VALUES,), task="regression")
+    assert values(importing.read(Path("d.nc"), options=raw))[0].min() == -99
 
 
 def test_netcdf_3_is_named():

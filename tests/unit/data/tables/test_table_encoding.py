@@ -108,7 +108,6 @@ def test_which_columns_are_categories(texts, options, names):
 def test_numbers_with_a_unit():
     assert features_of([f"-${row},000.50" for row in range(1, N + 1)])[0]["c"][:2] == [-1000.5, -2000.5]
     assert features_of([f"{row} %" for row in ROWS])[0] == {"c": list(ROWS)}
-    assert "warning: column 'c' is read as text; if '0.5 kg'" in features_of([f"{row % 20}.5 kg" for row in ROWS])[1]
 
 
 def test_a_column_that_starts_empty_gets_its_kind_from_its_first_values(monkeypatch):
@@ -215,11 +214,9 @@ def test_dates_become_elapsed_time_and_phases(form):
     assert "warning" not in notes
 
 
-def test_the_order_of_day_and_month_is_proven_or_warned_about():
+def test_the_order_of_day_and_month_is_proven_or_given():
     cells = [f"{1 + row % 2:02}/03/2024" for row in ROWS]
-    features, notes = features_of(cells)
-    assert "warning: '01/03/2024' in column 'c' is read with the month first" in notes
-    assert features["c"][:2] == [0, 31 * 86400]
+    assert features_of(cells, dates="month-first")[0]["c"][:2] == [0, 31 * 86400]
     for features, notes in (features_of(cells, dates="day-first"), features_of([*cells[:-1], "13/03/2024"])):
         assert features["c"][:2] == [0, 86400]
         assert "warning" not in notes
@@ -358,7 +355,7 @@ def untidy_table(seed):
         odd = [
             "# note",
             "",
-            "#1,2,3,4",
+            "#1 x,2,3,4",
             ",,,",
             "v,c,w,label",
             '1, "a",3,0',
@@ -367,7 +364,7 @@ def untidy_table(seed):
             "1,a,3,",
             "\ufeff1,a,3,0",
         ]
-        odd += ["1,a", "x,a,3,0"] * (seed % 5 == 0)
+        odd += ["1,a", "x,a,3,0", "#1,2,3,4"] * (seed % 5 == 0)
         lines += [
             line.getvalue(),
             *[pick.choice(odd).replace(",", separator) + "\n"] * (row > 20 and pick.random() < 0.08),

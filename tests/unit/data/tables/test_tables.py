@@ -76,6 +76,7 @@ READABLE = {
     "repeated header": table(tail="a,b,label"),
     "trailing separator": table("a,b,label,", "{a},{b},{y},"),
     "trailing separator in rows only": table(row="{a},{b},{y},"),
+    "semicolons, padded with commas": table("a;b;label;,,", "{a};{b};{y};,"),
     "empty first column": table(",a,b,label", ",{a},{b},{y}"),
     "empty rows": table(tail=",,\n\n , ,"),
     "CR": table().replace("\n", "\r"),
@@ -106,7 +107,7 @@ def test_the_same_samples_are_read_from_every_form(read, kind):
         ("1,234;0,500;0\n2,500;8;1\n", {}, [1.234, 0.5]),
         (table("Id,a,b,label", "{m},{a},{b},{y}"), {"keep": ("id",), "drop": ("b",)}, [1, 5.1]),
         (table("x,y,z", "{a},{b},{y}"), {}, [5.1, 3.5]),
-        (table("class,b,kind", "{a},{b},{word}"), {}, [5.1, 3.5]),
+        (table("class,b,kind", "{a},{b},{word}"), {"label": "kind"}, [5.1, 3.5]),
         (table(",a,label", "{n},{a},{y}"), {"literal": True}, [0, 5.1]),
         ("0,1,2\n3,4,2\n5,6,1\n", {"header": True}, [3, 4]),
         ("0,1,2\n1.5,4,0\n5,6,1\n", {"header": False}, [0, 1]),
@@ -129,7 +130,7 @@ def test_the_first_sample(read, text, options, first):
         (table(tail="1,two,0"), r"line 8: 'two' in column 'b': .*--categorical b or --drop b"),
         (table("class,target,a", "{y},{y},{a}"), r"column 'class' and column 'target' are all named like labels"),
         (table(tail="Mean,35,3"), r"line 8: 'Mean' in column 'a'"),
-        (table(tail='1,"2,0\n3,4,1'), r"line 9: 2 columns"),
+        (table(tail='1,"2,0\n3,4,1'), r"line 8: a quote joins this row and those up to line 9"),
         (gzip.compress(table().encode(), mtime=0)[:-12], r"t\.csv: the gzip data is damaged"),
         (b"PAR1\0\0", r"cannot be read as a Parquet file"),
     ],
@@ -158,7 +159,11 @@ def test_what_follows_the_detected_rows_is_not_read_by_guess(read, monkeypatch):
         read(start + "1,500;2;0\n")
     with pytest.raises(ValueError, match=r"line 11: this is not UTF-8 text; .*--encoding"):
         read((start + "1;2;é\n").encode("cp1252"))
-    assert read((start + "1;2;é\n").encode("cp1252"), encoding="cp1252")[2].names == ["0", "1", "é"]
+    assert read((start + "1;2;é\n").encode("cp1252"), encoding="cp1252", task="classification")[2].names == [
+        "0",
+        "1",
+        "é",
+    ]
 
 
 def test_rows_without_a_label_are_skipped_unless_a_flag_says_otherwise(read):
@@ -178,8 +183,6 @@ def test_rows_without_a_label_are_skipped_unless_a_flag_says_otherwise(read):
         (["cat", "cat.", "dog", "dog"], ["cat", "cat.", "dog"], "spacing or punctuation"),
         (["TRUE", "true", "False", "FALSE"], ["False", "True"], None),
         (["1", "1.0", "-1", "+1"], ["-1", "1"], None),
-        (["150", "187", "224", "261"], ["150", "187", "224", "261"], "looks like a quantity"),
-        (["0", "1", "1", "unknown"], ["0", "1", "unknown"], "mixes numbers with text"),
     ],
 )
 def test_labels_become_classes(read, labels, names, warning):
@@ -187,11 +190,6 @@ def test_labels_become_classes(read, labels, names, warning):
     warnings = [note for note in source.notes if note.startswith("warning")]
     assert source.names == names
     assert [warning in each for each in warnings] == ([True] if warning else [])
-
-
-def test_a_label_in_an_unnamed_first_column_is_suspected(read):
-    rows = "".join(f"{number % 7},{number * 37 % 255},{int(number == 3)}\n" for number in range(40))
-    assert "warning: column 0 looks more like the labels (--label 0)" in read(rows)[2].notes
 
 
 def test_the_command_prints_its_decisions_and_training_repeats_them(tmp_path, monkeypatch):
@@ -272,11 +270,6 @@ def test_a_row_of_totals_is_skipped_and_reported(read):
     assert any("line 8" in note and "total" in note for note in source.notes)
 
 
-def test_a_row_of_totals_under_another_name_gets_a_warning(read):
-    *_, source = read("shop,sold,label\n" + "".join(f"s{n % 2},{n + 3},{n % 2}\n" for n in range(8)) + "all,52,1\n")
-    assert any(note.startswith("warning: the last row holds the total of column 'sold'") for note in source.notes)
-
-
 @pytest.mark.parametrize(
     ("cells", "values"),
     [(["1.250 €", "950 €", "12,50 €"], [1250, 950, 12.5]), ([" $-   ", " ($3.50)", " $12.00 "], [0, -3.5, 12])],
@@ -302,11 +295,6 @@ def test_stray_quotes_between_tabs_swallow_no_rows(read):
     rows[5] = '2.5\t"kind\t1\n'
     rows[40] = '20\tkind"\t0\n'
     assert read("size\tkind\tlabel\n" + "".join(rows))[1] == [0, 1] * 30
-
-
-def test_dates_that_may_start_with_the_year_get_a_warning(read):
-    *_, source = read("day,label\n" + "".join(f"24/{1 + n % 3:02}/{1 + n:02},{n % 2}\n" for n in range(25)))
-    assert any("if the year is first" in note for note in source.notes)
 
 
 def test_a_header_without_spaces_shows_that_spaces_separate_nothing(read):
