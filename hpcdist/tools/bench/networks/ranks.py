@@ -62,7 +62,8 @@ def work(found: ResultCollector[Part], nbytes: int, batch_bytes: int, steps: int
         """
         log = (Path(over) / "log").open("w") if comm.rank == 0 else None
         store = Store(comm, Path(back) / f"checkpoints-{rate}", rate=rate)
-        return _Storage(prefetch.Prefetcher(Dataset(Path(over) / "set.h5")), log, store)
+        data = Dataset(Path(over) / "set.h5", checked={})  # its samples are a hole on purpose
+        return _Storage(prefetch.Prefetcher(data), log, store)
 
     storages = {ALONE: _Storage(), APART: storage_on(front, RATE), TOGETHER: storage_on(back)}
     times: dict[str, list[float]] = defaultdict(list)
