@@ -126,8 +126,8 @@ def test_broken_and_oversized_input_is_refused_in_one_line(tmp_path, arguments, 
 def test_data_sets_beyond_the_limits_are_refused(tmp_path, shape, attributes, label, message):
     with h5py.File("d.h5", "w") as file:
         for part in ("train", "test"):
-            file.create_dataset(f"{part}/x", shape, "f4", chunks=(1, 8))
-            file.create_dataset(f"{part}/y", shape[:1], "i8", chunks=(1,))[0] = label
+            file.create_dataset(f"{part}/x", shape, "f4", chunks=(1, 8), fillvalue=0)
+            file.create_dataset(f"{part}/y", shape[:1], "i8", chunks=(1,), fillvalue=0)[0] = label
         file.attrs.update(attributes)
     with pytest.raises(DataError, match=message), Dataset(tmp_path / "d.h5") as found:
         validate_all(found)

@@ -91,8 +91,9 @@ def test_the_training_file_reveals_its_samples_without_a_record():
         assert LEARNED in hpcdist(f"evaluate run --data {name}", code=1)
     save("other.npz", np.vstack([X[:10], X + 1]), np.r_[Y[:10], Y])
     assert "warning" not in hpcdist("evaluate run --data other.npz")
-    Path("d.h5").unlink()
-    assert "was not checked for training samples" in hpcdist("evaluate run --data d.npz")
+    shutil.move("again.h5", "d.h5")
+    for name in ("d.npz", "d.h5"):
+        assert "was not checked for training samples" in hpcdist(f"evaluate run --data {name}")
 
 
 def test_samples_that_repeat_by_chance_are_tested():

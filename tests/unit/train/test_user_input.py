@@ -77,7 +77,8 @@ def test_resume_and_evaluate_use_the_stored_scaling():
 
     save_pixels("brighter.npz", brightness=50)  # a scaling fitted to this file would hide the difference
     assert f"test loss {summary()['test_loss']:.4f}" not in hpcdist("evaluate run/checkpoints --data brighter.npz")
-    assert "preprocess 'auto' -> 'none'" in hpcdist(train, "--preprocess", "none", code=1)
+    from_the_end = "--resume run/checkpoints/step-00000050 --epochs 3 --preprocess none"
+    assert "preprocess 'auto' -> 'none'" in hpcdist(f"{train} {from_the_end}", code=1)
 
 
 def test_a_run_of_an_earlier_release_keeps_its_columns_and_stays_unscaled():
@@ -115,12 +116,12 @@ def write_two_columns(name, header, swapped=False):
 def test_evaluate_matches_the_columns_of_another_file_by_name():
     write_two_columns("train.csv", "u,v,label")
     write_two_columns("swapped.csv", "V,u,label", swapped=True)
-    write_two_columns("renamed.csv", "u,w,label")
+    write_two_columns("renamed.csv", "u,w,label", swapped=True)
     hpcdist("train --data train.csv --epochs 20 --warmup 2 --checkpoint-every 999")
     swapped = hpcdist("evaluate run --data swapped.csv")
     assert "test accuracy 100.00 %" in swapped
     assert "warning" not in swapped
-    assert "column 'w' where the training data had 'v'" in hpcdist("evaluate run --data renamed.csv")
+    assert re.search("'w'.*'v'|'v'.*'w'", hpcdist("evaluate run --data renamed.csv", code=1))
 
 
 def test_evaluate_applies_the_statistics_of_the_training_import():
