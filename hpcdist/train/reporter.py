@@ -77,6 +77,7 @@ class Reporter:
         self.figures = figures
         self._state = state
         self._start = start
+        self._record = record
         self._copies = copies
         self._stop = stop
         self._observation = observation
@@ -93,7 +94,7 @@ class Reporter:
             self._store.check_writers(lambda: state.per_rank_state() | state.shards())
         self._best = BestCheckpoint(state, fence, only_reports=start.finished is not None)
         self._results = on_all(comm, lambda: self._open_results(settings, fence, record, console) if record else None)
-        self._saver = (ShadowSaver if has_shadow else Saver)(state, self._store, copies, self._results)
+        self.saver = (ShadowSaver if has_shadow else Saver)(state, self._store, copies, self._results)
         if self._best.warning:
             self.note(self._best.warning)
         if observation.network.warning:
@@ -136,7 +137,7 @@ class Reporter:
     @property
     def wants_stop(self) -> bool:
         """Whether this rank was asked to stop, or has failed to write the log or a checkpoint. Not collective."""
-        return self._stop.requested or self._saver.failed
+        return self._stop.requested or self.saver.failed
 
     def note(self, text: str) -> None:
         """Show a message if this is rank 0. Not collective."""
@@ -180,12 +181,14 @@ class Reporter:
             if not self._state.evaluation_writes:
                 if self._best.is_wanted:  # saving redistributes a codec's state, which must not depend on the scores
                     self._state.shards()
-                self._saver.after_step(stopping, finished)
+                self.saver.after_step(stopping, finished)
             self._evaluate_and_log(row)
             stopping |= self._is_interrupted
         elif row:
             self.log(row)
-        self._saver.after_step(stopping, finished)
+        self.saver.after_step(stopping, finished)
+        if self._record:
+            self._record.note_commit()
         return stopping
 
     def _evaluate(self) -> None:
@@ -210,7 +213,7 @@ class Reporter:
     def finish(self) -> Outcome:
         """Wait for the last checkpoint, and write `summary.json` or, if the run stopped early, `stopped.json`."""
         state, results = self._state, self._results
-        self._saver.finish()
+        self.saver.finish()
         finished = self._start.finished
         if finished:
             self._scores = {"test": self._stored_scores(finished)}
@@ -250,19 +253,14 @@ class Reporter:
         return {"network": self._observation.node_traffic(), "network_in_use": description}
 
     def _stored_scores(self, finished: Finished) -> Scores:
-        """Return a finished run's scores. They get a new metric only if the model still has the stored loss."""
+        """Return a finished run's scores, with a warning if they are evidently those of other code."""
         stored = finished.result.scores
-        if not (finished.has_new_metric or finished.has_unknown_code):
-            return stored
-        present = self._state.evaluate_splits(lambda: False)["test"]
-        is_same = math.isclose(present.loss, stored.loss, rel_tol=SAME_LOSS)
-        if not is_same:
+        present = self._state.evaluate_splits(lambda: False)["test"] if finished.has_unknown_code else stored
+        if finished.has_unknown_code and not math.isclose(present.loss, stored.loss, rel_tol=SAME_LOSS):
             self.note(
                 f"warning: the code seems to have changed since the run ended: the checkpoint now has the loss "
                 f"{present.loss:.4f} instead of {stored.loss:.4f}. The run keeps its stored scores"
             )
-        if finished.has_new_metric:
-            return stored._replace(metric=present.metric if is_same else None)
         return stored
 
     def _metadata(self) -> dict[str, Any]:
@@ -281,8 +279,8 @@ class Reporter:
         self._store.keep = sys.maxsize  # the failure may yet be a symptom of divergence
         try:
             on_all(state.comm, lambda: model_metadata(state.model))
-            self._saver.after_step(stopping=True, finished=False)
-            self._saver.finish()
+            self.saver.after_step(stopping=True, finished=False)
+            self.saver.finish()
         except AgreedError as failure:
             clause = f"step {state.completed_steps} could not be saved: {plain_message(failure)}"
             return extended(error, Failure.of(failure, clause))
@@ -292,7 +290,7 @@ class Reporter:
         """Save the last completed step and stop, because a stop request has ended a wait for samples."""
         self.note(str(error))
         self._is_interrupted = True
-        self._saver.after_step(stopping=True, finished=False)
+        self.saver.after_step(stopping=True, finished=False)
         return self.finish()
 
     def close_files(self) -> None:

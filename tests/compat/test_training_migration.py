@@ -71,8 +71,7 @@ def test_the_command_that_named_onebit_still_recognizes_its_finished_run(stored)
     stored(V0_10)
     run = "methods/onebit-legacy"
     saved = checkpoint.newest(f"{run}/checkpoints")[0]
-    output = resume(run, steps=saved.step, codec="onebit")
-    assert "keeps its settings" not in output
+    resume(run, steps=saved.step, codec="onebit")  # another codec would be refused, because no step is left
     assert (summary(run)["resumed_from"], summary(run)["configuration"]["codec"]) == (saved.step, "levels")
 
 

@@ -179,13 +179,23 @@ def test_signal_stops_training_with_a_checkpoint(
     assert [inspect(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
 
 
-def test_start_that_conflicts_with_existing_checkpoints_is_rejected(shared: Path) -> None:
+def leave_unfinished(shared: Path) -> None:
+    """Leave a run as a kill in its second epoch does, after the checkpoint of step 20."""
     train(shared, checkpoint_every=10)
+    if COMM.rank == 0:
+        shutil.rmtree(committed(shared / "checkpoints")[-1])
+        for name in ("summary.json", "run.json"):
+            (shared / name).unlink()
+    COMM.Barrier()
+
+
+def test_start_that_conflicts_with_existing_checkpoints_is_rejected(shared: Path) -> None:
+    leave_unfinished(shared)
     with pytest.raises(AgreedError, match="holds checkpoints of a run that went further"):
         train(shared)
     with pytest.raises(AgreedError, match="seed 5 -> 6"):
         train(shared, resume="auto", seed=6)
-    with pytest.raises(AgreedError, match="has already processed 2876 samples, but --epochs 1 ends after 1438"):
+    with pytest.raises(AgreedError, match="has already processed 1938 samples, but --epochs 1 ends after 1438"):
         train(shared, resume="auto", epochs=1)
     with pytest.raises(AgreedError, match="went further than step 10"):
         train(shared, resume=str(shared / "checkpoints" / "step-00000010"))
@@ -198,7 +208,7 @@ WRONG = [{"seed": 6}, {"epochs": 1}, {"data": "other"}, {"model": "softmax"}, {"
 @pytest.mark.parametrize("wrong", WRONG, ids=str)
 def test_rejected_start_leaves_the_checkpoint_directory_unchanged(shared: Path, wrong: dict[str, Any]) -> None:
     """A run that is using the directory keeps ownership, and damaged checkpoints are not moved."""
-    train(shared, checkpoint_every=10)
+    leave_unfinished(shared)
     directory = shared / "checkpoints"
     if COMM.rank == 0:
         (directory / "step-00000999").touch()

@@ -46,7 +46,7 @@ def derive_record(out: Path, checkpoint: Saved | None) -> RunRecord:
     elif is_file(out / STOPPED):
         outcome = "stopped"
     launch = LaunchEntry(data=data, code=code, first_step=0, last_step=step, outcome=outcome, result=result)
-    return RunRecord(provenance.get("id", ""), outcome, step, data, code, (launch,))
+    return RunRecord(provenance.get("id", ""), outcome, step, data, code, launches=(launch,))
 
 
 def read_summary(out: Path) -> dict[str, Any]:

@@ -50,7 +50,7 @@ def test_killed_run_starts_again_with_its_own_settings(flags):
 def test_other_settings_start_a_new_run_without_a_checkpoint(is_complete):
     without_checkpoint(is_complete)
     before = files("run")
-    assert "the earlier one had --epochs 1, not 2\n" in train("--epochs 2 --resume auto")
+    assert "the earlier one had --batch 16, not 8\n" in train("--batch 8 --resume auto")
     assert files("run/previous-1") == before
     assert summary()["steps"] == 6
 
@@ -76,18 +76,10 @@ def test_same_or_longer_run_resumes_from_the_final_checkpoint(change):
     assert summary()["resumed_from"] == 3
 
 
-@pytest.mark.parametrize("source", ["auto", "run/checkpoints/step-00000003"])
-def test_finished_run_with_a_frequency_keeps_its_settings(source):
-    train(f"{FIRST} --checkpoint-every 2 --learning-rate 0.01")
-    assert "keeps its settings (--learning-rate 0.01, not 0.5)" in train(f"--resume {source} --learning-rate 0.5")
-    assert summary()["configuration"]["learning_rate"] == 0.01
-    assert tomllib.loads(Path("run/config.toml").read_text())["learning_rate"] == 0.01
-
-
 @pytest.mark.parametrize("mode", ["never", "auto"])
 def test_runs_share_a_checkpoint_directory_and_continue_from_their_own_ends(mode):
     rates = "0.1", "0.2", "0.3"
-    common = f"{FIRST} --lr-schedule constant"
+    common = f"{FIRST} --lr-schedule constant --checkpoint-every 1"
     for rate in rates:
         train(f"{common} --checkpoint-dir saved --resume {mode} --learning-rate {rate} --out {rate}")
     for rate in rates:
@@ -96,11 +88,6 @@ def test_runs_share_a_checkpoint_directory_and_continue_from_their_own_ends(mode
         train(f"{common} --epochs 2 --learning-rate {rate} --out whole")
         assert summary(rate)["resumed_from"] == 3
         assert rows(Path(rate)) == rows(Path("whole"))
-
-
-def test_requested_checkpoints_in_a_shared_directory_stay_in_place():
-    train(f"{FIRST} --checkpoint-dir saved --checkpoint-every 2")
-    assert "went further" in train(f"{FIRST} --checkpoint-dir saved --out other", code=1)
 
 
 def test_code_that_only_the_stored_settings_name_is_not_run():
@@ -137,7 +124,7 @@ def test_run_that_is_resumed_by_path_stays_in_place():
     (last,) = committed(Path("run/checkpoints"))
     for out in ("tuned", "tuned", "run"):
         train(f"--epochs 2 --out {out} --resume {last}")
-    assert [str(path) for path in Path().glob("*/previous-*")] == ["tuned/previous-1"]
+    assert [*Path().glob("*/previous-*")] == []
 
 
 def test_directories_of_two_runs_are_not_mixed():
@@ -195,7 +182,8 @@ def test_changed_model_is_refused_with_the_arrays_that_differ():
 )
 @pytest.mark.parametrize("change", ["--resume auto --seed 9", "--resume never"])
 def test_advice_of_a_refusal_starts_a_new_run(place, advice, elsewhere, change):
-    train(f"{FIRST} --checkpoint-every 2 {place}")
+    with killed_after(2):
+        train(f"{FIRST} --checkpoint-every 2 --checkpoint-mode wait {place}")
     assert f"start a new run in another {advice}" in train(f"{FIRST} {place} {change}", code=1)
     train(f"{FIRST} {change} {elsewhere}")
 

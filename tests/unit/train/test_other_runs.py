@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from run_folders import before_step, files, launch, stopped_after, write_data, write_model
+from run_folders import before_step, files, launch, record, stopped_after, write_data, write_model
 from train_commands import folder
 
 from hpcdist.checkpoint import committed
@@ -17,6 +17,7 @@ from hpcdist.train.settings.config import Config
 __all__ = ["folder"]  # fixtures
 
 SHARED = "--checkpoint-dir saved --checkpoint-every 1 --keep 2"
+BRANCH = "--out trial --resume saved/step-00000002"
 
 
 @pytest.fixture(autouse=True)
@@ -72,17 +73,29 @@ def test_each_run_prunes_only_its_own_checkpoints():
     with stopped_after(2):
         launch(SHARED)
     with stopped_after(4):
-        launch(f"{SHARED} --out trial --keep 1")
-    assert launch(f"{SHARED} --out trial --keep 1").exit_code == 0
+        launch(f"{SHARED} {BRANCH} --keep 1")
+    assert launch(f"{SHARED} {BRANCH} --keep 1").exit_code == 0
     assert [int(path.name[5:]) for path in committed(Path("saved"))] == [1, 2, 6]
 
 
-def test_a_run_does_not_continue_from_the_checkpoint_of_a_trial():
+@pytest.mark.parametrize("change", ["", "--learning-rate 0.001"])
+def test_a_run_does_not_continue_from_the_checkpoint_of_a_trial(change):
     with stopped_after(2):
         launch(SHARED)
     with stopped_after(4):
-        launch(f"{SHARED} --out trial --learning-rate 0.001")
+        launch(f"{SHARED} {BRANCH} {change}")
     before = files("saved")
     assert "does not belong to the run in run" in launch(SHARED).output
     assert launch(f"{SHARED} --resume saved/step-00000002 --checkpoint-dir own").exit_code == 0
     assert files("saved") == before
+
+
+def test_a_trial_does_not_take_the_partner_copies_of_another():
+    Path("memory").mkdir()
+    flags = "--checkpoint-dir saved --partner-every 1 --partner-dir memory"
+    with stopped_after(4):
+        launch(flags)
+    shutil.rmtree("saved/step-00000004")
+    Path("run/run.json").write_text(json.dumps(record() | {"has_checkpoint": False}))  # as after a kill
+    assert "give this run its own --checkpoint-dir" in launch(f"{flags} --out trial").output
+    assert "after 4 of 6 steps" in launch(flags).output

@@ -27,6 +27,7 @@ EVENTS = {
     "rm": lambda path: shutil.rmtree(path) if os.path.isdir(path) else os.unlink(path),
     "edit": lambda file: write_model(file, gain=2.0),
     "widen": lambda file: write_model(file, more=", more=np.zeros(3)"),
+    "copy": write_model,
     "comment": lambda file: write_model(file, comment="as submitted"),
     "data": lambda file: write_data(file, seed=1),
 }
@@ -58,7 +59,7 @@ def play(events):
         with ENDINGS[verb](4):
             done = launch(" ".join(words))
         assert done.exit_code == (85 if verb == "stop" else 0), done.output
-        if first is None and verb == "finish" and Path("run").exists():
+        if first is None and verb == "finish" and Path("run/summary.json").exists():
             first = summary()
     return first
 

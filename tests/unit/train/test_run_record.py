@@ -101,9 +101,9 @@ def test_run_without_digests_keeps_its_scores_and_notices_edited_code():
     assert (summary()["test_loss"], summary()["resumed_from"]) == (loss, 6)
 
 
-def test_finished_run_computes_a_new_metric():
-    Path("metric.py").write_text("def count(outputs, targets):\n    return len(targets)\n")
-    launch("--model softmax --checkpoint-every 2")
+def test_run_whose_last_evaluation_has_failed_is_scored_with_another_metric():
+    Path("metric.py").write_text("count = lambda outputs, targets: len(targets)\nwrong = lambda *arguments: 1 / 0\n")
+    assert launch("--model softmax --eval-every 6 --metric metric.py:wrong").exit_code == 1
     launch("--model softmax --metric metric.py:count")
     assert (summary()["test_metric"], summary()["resumed_from"]) == (24, 6)
 
@@ -120,14 +120,13 @@ def test_evaluate_warns_of_edited_code():
     ("flags", "reason"),
     [
         ("--epochs 4 --data other.h5 --allow-changed-data", "was scored on other data"),
-        ("--epochs 4 --metric accuracy --model ./line.py:Line", "was chosen for the lowest test loss"),
+        ("--epochs 4 --metric accuracy --model ./line.py:Line", "was chosen for the lowest validation loss"),
         ("--steps 5", "lies beyond the run's new end"),
-        ("--resume never --checkpoint-dir new --learning-rate 0.001", "belongs to another run"),
     ],
 )
 def test_best_checkpoint_that_cannot_be_compared_is_moved_aside(flags, reason):
     write_data("other.h5", seed=1)
-    common = "--metric loss --checkpoint-every 4 --epochs 3"
+    common = "--validation 0.1 --checkpoint-every 4 --epochs 3"
     with killed_after(7):
         launch(common)
     best = files("run/best/step-00000006")
@@ -136,15 +135,21 @@ def test_best_checkpoint_that_cannot_be_compared_is_moved_aside(flags, reason):
 
 
 def test_finished_run_keeps_its_best_checkpoint():
-    launch("--metric loss --checkpoint-every 4")
+    launch("--validation 0.1 --checkpoint-every 4")
     best = summary()["best"]
     write_model(gain=2.0)
-    launch("--metric auto")
+    launch()
     assert summary()["best"] == best
 
 
-def test_settings_of_a_copied_run_name_the_folder_that_they_act_on():
+@pytest.mark.parametrize("resume", ["auto", "never"])
+def test_settings_of_a_copied_run_need_an_out(resume):
     launch()
     shutil.copytree("run", "copy")
-    assert "add --out copy" in launch("--config copy/config.toml").output
-    assert "add --out" not in launch("--config run/config.toml").output
+    before = files("run")
+    done = launch(f"--config copy/config.toml --resume {resume}")
+    assert done.exit_code == 2
+    assert "add --out copy" in done.output
+    assert launch(f"--config copy/config.toml --resume {resume} --out copy").exit_code == 0
+    assert files("run") == before
+    assert launch(f"--config run/config.toml --resume {resume}").exit_code == 0
