@@ -50,6 +50,17 @@ def test_train_has_the_same_weights_whenever_it_saves(shared, monkeypatch, setti
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("codec", ["topk:0.1", "dgc:0.1", "powersgd:1"])
+def test_default_saves_leave_a_codec_as_it_is(shared, codec):
+    settings = {"steps": 14, "codec": codec, "warmup": 2}
+    train(shared / "default", **settings)
+    train(shared / "off", checkpoint_only_at_end=True, **settings)
+    train(shared / "resumed", resume=str(shared / "default/checkpoints/step-00000010"), **settings)
+    default, off, resumed = (final_arrays(shared / name / "checkpoints") for name in ("default", "off", "resumed"))
+    assert default == off == resumed
+
+
+@pytest.mark.mpi(min_size=2)
 def test_only_the_clock_of_rank_0_counts(shared, monkeypatch):
     let_time_pass(monkeypatch, rank=1)
     train(shared, steps=14, keep=99)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
@@ -14,6 +14,7 @@ from hpcdist.checkpoint.fence import lock
 from hpcdist.checkpoint.layout import step_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
+from hpcdist.sgd.reduction.codec_state import only_reading
 from hpcdist.train.method import RunState
 from hpcdist.train.output.results import Results
 from hpcdist.train.setup import open_store
@@ -69,7 +70,8 @@ class Saver:
     def after_step(self, stopping: bool, finished: bool) -> None:
         """Write the checkpoints that are due, or that `stopping` early or having `finished` calls for."""
         must_save = (stopping or finished) and not self._is_saved
-        if must_save and not (self.due() or self._is_copy_due()):
+        is_requested = self._is_copy_due() or (self.due() and self._state.config.checkpoint_every)
+        if (must_save or self.due()) and not is_requested:
             self._per_rank = self._state.per_rank_state()
         if self._is_copy_due() or (stopping and self._state.completed_steps > self._copied):
             self.copy()
@@ -110,7 +112,10 @@ class Saver:
         state = self._state
         with state.frequency.saving(state.completed_steps, self._store):
             self._prepare()
-            self._store.save(self._take_number(), state.shards() | self._per_rank, state.metadata(), wait=last)
+            with only_reading() if self._per_rank else nullcontext():
+                arrays = state.shards() | self._per_rank
+            self._per_rank = {}
+            self._store.save(self._take_number(), arrays, state.metadata(), wait=last)
 
     def save_alone(self) -> None:
         """Save without the other ranks, which may be stuck. Of those that call this, only the first writes.

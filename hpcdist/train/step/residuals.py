@@ -1,7 +1,7 @@
-"""Store each rank's own compression state in a checkpoint that an uninterrupted run would not have saved.
+"""Store each rank's own compression state in a checkpoint that must not change the run: a default save, or a stop.
 
-A checkpoint holds the sum of that state over the ranks, and saving gives every rank a shard of the sum. A run that was
-stopped between two scheduled checkpoints must not do that, or it would differ from one that never stopped.
+A checkpoint holds the sum of that state over the ranks. Without these arrays, saving gives every rank a shard of the
+sum, as a resume does.
 """
 
 from __future__ import annotations
