@@ -149,7 +149,7 @@ def test_summary_notes_when_the_model_did_not_learn(shared: Path) -> None:
     train(shared / "run", data=path, warmup=0, policy="constant", learning_rate=30.0, console=Console(file=said))
     if COMM.rank == 0:
         (note,) = json.loads((shared / "run" / "summary.json").read_text())["notes"]
-        assert "gives 1.39: the model did not learn. The likely cause is too high a --learning-rate (30)" in note
+        assert "gives 1.39: the model did not learn. Likely causes: too high a --learning-rate (30)" in note
 
 
 def test_plotting_failure_does_not_lose_the_results(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:

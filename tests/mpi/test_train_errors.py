@@ -100,7 +100,7 @@ def test_a_run_that_was_taken_over_leaves_the_best_checkpoint(shared: Path, monk
 
     monkeypatch.setattr(Trainer, "step", replaced)
     with pytest.raises(AgreedError, match="taken over by another run"):
-        train(shared, eval_every=5, metric="loss")
+        train(shared, eval_every=5, validation=0.1)
     assert [path.name for path in committed(shared / "best")] == ["step-00000005"]
 
 

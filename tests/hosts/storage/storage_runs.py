@@ -15,7 +15,7 @@ from hpcdist.train.output import log
 STEPS = 16
 TRAIN = (
     "train --data data.h5 --batch 16 --learning-rate 0.001 --lr-schedule constant --algorithm ring --threads 1 "
-    "--checkpoint-every 2 --checkpoint-writers 2 --keep 2 --eval-every 4 --metric loss --resume auto"
+    "--checkpoint-every 2 --checkpoint-writers 2 --keep 2 --eval-every 4 --validation 0.125 --resume auto"
 )
 
 

@@ -16,7 +16,7 @@ from hpcdist.util import storage
 
 REMOTE = Path("remote").absolute()
 OUT = REMOTE / "run"
-FLAGS = f"--out {OUT} --model {REMOTE}/line.py:Line --keep 1 --checkpoint-every 2 --metric loss --tensorboard"
+FLAGS = f"--out {OUT} --model {REMOTE}/line.py:Line --keep 1 --checkpoint-every 2 --validation 0.05 --tensorboard"
 CASES = {"resume": "", "replace": f"--resume never --checkpoint-dir {OUT}/other"}
 
 
