@@ -92,3 +92,15 @@ def test_rule(rule, case):
         assert now["test_loss"] == first["test_loss"]
         assert now["configuration"]["learning_rate"] == first["configuration"]["learning_rate"]
         assert "other.py" not in now["configuration"]["model"] + Path(out, "config.toml").read_text()
+
+
+def test_a_diverged_run_makes_way_for_other_settings():
+    write_model()
+    write_data()
+    diverging = "--resume never --checkpoint-every 1 --learning-rate 1e9"
+    assert "diverged" in launch(diverging).output
+    assert "went further" in launch(diverging).output
+    saved = {path.name for path in Path("run/checkpoints").glob("step-*")}
+    assert launch("--resume never --learning-rate 0.01").exit_code == 0
+    assert {*os.listdir("run/previous-1/checkpoints")} == saved != set()
+    assert summary()["resumed_from"] == 0
