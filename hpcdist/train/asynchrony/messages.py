@@ -28,6 +28,7 @@ class Update(NamedTuple):
         change: The gradient or parameter delta, as float32 values or encoded by a codec.
         buffers: For the first partition, the model's buffers that have changed since the last reply.
         client_size: The number of samples that the worker's federated client owns, or 0 without one.
+        unused: If `change` is a gradient, the parameters that have got none.
     """
 
     worker: int
@@ -43,6 +44,7 @@ class Update(NamedTuple):
     change: NDArray[Any] | None = None
     buffers: Buffers | None = None
     client_size: int = 0
+    unused: frozenset[str] = frozenset()
 
 
 class Answer(NamedTuple):
@@ -106,6 +108,7 @@ class Snapshot(NamedTuple):
         version: Version of the partition.
         last: Whether this is the partition's final state.
         arrays: The values (key "parameters"), the optimizer state and, with a codec, the workers' copy (key "known").
+        missed: For each layer with a part in this partition, the number of merges that have left it out.
         buffers: For the first partition, the model's buffers that have left their initial values.
     """
 
@@ -114,4 +117,5 @@ class Snapshot(NamedTuple):
     version: int
     last: bool
     arrays: dict[str, NDArray[Any]]
+    missed: dict[str, int]
     buffers: Buffers | None = None

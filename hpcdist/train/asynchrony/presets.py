@@ -128,10 +128,6 @@ def rule_objections(preset: str, changes: str, codec: str, worker_ranks: int) ->
         yield f"the rule outer={rules.outer} would have momentum={rules.momentum:g}; add the rule momentum={wanted}"
 
 
-def rule_warnings(preset: str, changes: str) -> list[str]:
-    return []
-
-
 def _parse_overrides(changes: str) -> dict[str, Any]:
     return dict(_parse_override(each) for each in changes.split(",") if each)
 

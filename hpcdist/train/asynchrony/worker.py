@@ -41,6 +41,8 @@ class Learner(Protocol):
 class Staging:
     """Moves a learner's state to and from messages. The defaults suit one in host memory that has no buffers."""
 
+    unused: frozenset[str] = frozenset()  # the parameters that got no gradient in the last step
+
     def to_host(self) -> None:
         """Bring the vector that the worker sends, the learner's `parameters` or `gradient`, up to date."""
 
@@ -141,6 +143,8 @@ class Worker:
         self._staging.to_host()
         update = part.update(self.number, self.step, self.rules, took)
         update = update._replace(client_size=self._staging.client_size(self.step - 1))
+        if self.rules.sends == GRADIENTS:
+            update = update._replace(unused=self._staging.unused)
         if part.number == 0:
             update = update._replace(buffers=self._staging.changed_buffers())
         self._send(part.server, update)
