@@ -73,15 +73,15 @@ def require_classes(what: str, name: str, classes: NDArray, names: Sequence[str]
         return
     if text:
         is_doubtful = count > max(FEW, samples / 2)
-        remedy = "choose other labels with --label"
+        remedy = "give --label for other labels"
     else:
         values = [float(each.replace(",", ".")) for each in names]
         is_doubtful = is_quantity(count, samples, max(values) - min(values) >= count)
-        remedy = f"give --task {REGRESSION}"
+        remedy = f"give --task {REGRESSION} for a quantity"
     if is_doubtful and not are_evenly_filled(rows_per_class(classes)):
         raise DataError(
             f"{what} has {count} different values in {samples} samples, as a quantity or an identifier does; {remedy}, "
-            f"or give --task {CLASSIFICATION} if each is a class"
+            f"or --task {CLASSIFICATION} if each is a class"
         )
 
 

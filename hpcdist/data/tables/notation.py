@@ -104,6 +104,8 @@ def shown_order(readers: Sequence[ColumnReader], options: TableOptions) -> Liter
 def check_date_order(layout: TableLayout, readers: Sequence[ColumnReader], options: TableOptions) -> None:
     """Raise `UnclearNotation` if dates have two readings, although the user has given no order."""
     remedy = f"give --dates {DAY_FIRST} or --dates {MONTH_FIRST}"
+    if options.trained:  # `evaluate` has no such flag
+        remedy = f"write dates as 2024-02-01, or import both tables together and {remedy}"
     is_shown = bool(shown_order(readers, options))
     for each in readers:
         what, dates = layout.describe(each.position), each.dates
