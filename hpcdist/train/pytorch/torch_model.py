@@ -219,7 +219,9 @@ class TorchModel(Model):
         self._names = names
         self._whole = TorchLayer(module, names, self)
         self._hooks = GradientHooks(self._whole.trained)
-        self.parameter_check = ParameterCheck(module, self._whole.trained.values(), criterion.function)
+        self.parameter_check = ParameterCheck(
+            module, self._whole.trained.values(), criterion.function, findings.differentiates
+        )
         criterion.end_trial()
         self.warnings = criterion.warnings
         self._differentiates = findings.differentiates

@@ -35,14 +35,18 @@ UNREGISTERED = (
 
 
 class ParameterCheck:
-    """Finds the tensors that get gradients but are not among the `trained` parameters of `module`."""
+    """Finds the tensors that get gradients but are not among the `trained` parameters of `module`.
 
-    def __init__(self, module: nn.Module, trained: Iterable[Tensor], loss: object) -> None:
+    If the module or the loss `differentiates`, a plain tensor may need its gradient for that, as a grid of points does.
+    """
+
+    def __init__(self, module: nn.Module, trained: Iterable[Tensor], loss: object, differentiates: bool) -> None:
         self._module = module
         self._loss = loss
         self._trained = set(map(id, trained))
         self._frozen = [parameter for parameter in module.parameters() if id(parameter) not in self._trained]
-        self._known_plain = {id(tensor): tensor for _, tensor in self._named_tensors() if tensor.requires_grad}
+        plain = () if differentiates else self._named_tensors()
+        self._known_plain = {id(tensor): tensor for _, tensor in plain if tensor.requires_grad}
         self._nameless = WeakIdKeyDictionary()  # such parameters of earlier passes
 
     def inspect(self, graph: Iterable[Any]) -> None:

@@ -112,6 +112,14 @@ class Forces(Plain):
     def forward(self, x):
         return torch.autograd.grad(super().forward(x.requires_grad_()).sum(), x, create_graph=True)[0]
 
+class Grid(Plain):
+    def __init__(self):
+        super().__init__()
+        self.points = torch.ones(4, requires_grad=True)
+
+    def forward(self, x):
+        return x * torch.autograd.grad(super().forward(self.points).sum(), self.points, create_graph=True)[0]
+
 def scaled(output, y):
     return functional.mse_loss(output * SCALE, y)
 
@@ -257,7 +265,9 @@ def test_a_stored_run_resumes_despite_an_objection(run, shared, monkeypatch):
     assert "warning: tensors that are tied by their memory alone" in text
 
 
-@pytest.mark.parametrize("model", ["Thawing", "spectral", "Waves", "Forces", "masking", "watching", "Temporary"])
+@pytest.mark.parametrize(
+    "model", ["Thawing", "spectral", "Waves", "Forces", "Grid", "masking", "watching", "Temporary"]
+)
 def test_modules_that_train_as_in_pytorch_are_accepted(run, model):
     text, losses = run(model)
     assert "DDP" not in text
