@@ -91,7 +91,7 @@ def optimizer_of(module, config):
     if config.optimizer == "rmsprop":
         alpha, momentum = given(config.beta2, 0.99), given(config.momentum, 0.0)
         return torch.optim.RMSprop(groups, alpha=alpha, eps=config.epsilon, momentum=momentum)
-    momentum = 0.0 if config.optimizer == "sgd" else given(config.momentum, 0.9)
+    momentum = given(config.momentum, 0.0 if config.optimizer == "sgd" else 0.9)
     if config.optimizer == "lars":
         return LayerWise(groups, momentum=momentum)
     return torch.optim.SGD(groups, momentum=momentum, nesterov=config.optimizer == "nesterov")
@@ -176,7 +176,7 @@ def train(case, config, log):
                 torch.nn.utils.clip_grad_norm_(trained, config.clip, foreach=False)  # for conjugate views
             for group in optimizer.param_groups:
                 group["lr"] = rate
-                if config.policy == "one-cycle":
+                if config.policy == "one-cycle" and config.momentum < 0:
                     momentum = 0.95 - 0.1 * rate / config.learning_rate
                     group |= {"betas": (momentum, group["betas"][1])} if "betas" in group else {"momentum": momentum}
             optimizer.step()
