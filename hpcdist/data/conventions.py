@@ -5,6 +5,7 @@ No flag sets one. `hpcdist.data.migration` finds them for stored files, and a ru
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from hpcdist.util.formats import refuse_newer
@@ -20,6 +21,8 @@ RAW_VALUES = "raw_values"  # NetCDF's packed and missing values are used as they
 FORMAT = 4
 FORMAT_KEY = "reading_rules"
 ENCODING_FORMAT_KEY = "rules"
+BEFORE_0_4, RELEASE_0_4, RELEASE_0_5 = 1, 2, 3  # the earlier formats
+BEFORE_SPREADSHEETS = LATE_YEARS, UNDERSCORES
 
 # Phrases by which the stored notes of an import record how it has read its source. They never change.
 FROM_HDF5 = "(--samples, --label)"
@@ -35,3 +38,24 @@ def check_format(number: Any, where: str) -> None:
     if not isinstance(number, int) or number < 1:
         raise ValueError(f"{where} has the format {number!r}, but formats are numbered from 1")
     refuse_newer(number, FORMAT, where)
+
+
+def conventions_of_import(number: Any, notes: Sequence[str], where: str) -> tuple[str, ...]:
+    """Return the conventions that follow from the format `number` of a data set file, 0 if it has none, and its notes.
+
+    Raises:
+        ValueError: The file is from a newer release.
+    """
+    number = number or RELEASE_0_5
+    check_format(number, f"the import {where}")
+    return () if number == FORMAT else conventions_of_rules(number, any(FROM_HDF5 in note for note in notes))
+
+
+def conventions_of_rules(number: int, is_from_hdf5: bool) -> tuple[str, ...]:
+    """Return the conventions that keep the meaning of data which was read by the rules `number`."""
+    found: list[str] = [RAW_VALUES] if is_from_hdf5 else []
+    if number <= RELEASE_0_4:
+        found += BEFORE_SPREADSHEETS
+    if number == BEFORE_0_4:
+        found.append(UNKNOWN_SPLIT)
+    return tuple(found)

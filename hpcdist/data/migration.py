@@ -16,19 +16,17 @@ import xxhash
 
 from hpcdist.data import conventions
 from hpcdist.data.conventions import (
+    BEFORE_0_4,
+    BEFORE_SPREADSHEETS,
     ENCODING_FORMAT_KEY,
     FORMAT,
     FORMAT_KEY,
-    TOTALS_AS_SAMPLES,
-)
-from hpcdist.data.dataset import Dataset, is_foreign_hdf5, needs_import
-from hpcdist.data.import_migration import (
-    BEFORE_0_4,
-    BEFORE_SPREADSHEETS,
     RELEASE_0_4,
     RELEASE_0_5,
+    TOTALS_AS_SAMPLES,
     conventions_of_rules,
 )
+from hpcdist.data.dataset import Dataset, is_foreign_hdf5, needs_import
 from hpcdist.data.sample_source import SPLITS
 from hpcdist.util.paths import GivenPath
 

@@ -208,6 +208,7 @@ def check(seed, folder):
     remedies = {
         "decimal": locale.decimal,
         "dates": "month-first" if locale.date.startswith("{0.month") else "day-first",
+        "task": "regression",  # only numbers can be in doubt
     }
     outcome = "read"
     while True:

@@ -199,6 +199,10 @@ def test_one_date_anywhere_settles_the_order(shown, days):
         assert [np.diff(first(found, part))[0] / DAY for part in ("train", "test")] == [days, days]
 
 
+def test_a_space_between_thousands_settles_the_decimal_mark():
+    assert first(source(table(";", a=[f"46 {100 + row},991" for row in range(60)])))[0] == pytest.approx(46100.991)
+
+
 def test_the_test_table_settles_the_decimal_mark():
     assert first(source(table(";", a=PRICES), table(";", a=[*PRICES[1:], "2,5"])), "train")[-1] == 1680
 
