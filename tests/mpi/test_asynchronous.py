@@ -75,7 +75,7 @@ def test_stopped_run_resumes_and_replays_from_the_start(shared: Path, monkeypatc
     stopped = life_cycle.train(COMM, settings, stop=stop)
     assert not stopped.completed
     assert 0 < stopped.steps < 134
-    assert len(committed(shared / "run/checkpoints")) == 1
+    assert inspect(committed(shared / "run/checkpoints")[-1]).step >= stopped.steps
     assert train(shared / "run", resume="auto").completed
     train(shared / "again", replay=str(shared / "run/decisions.jsonl"))
     assert digest(shared / "again") == digest(shared / "run")

@@ -176,7 +176,7 @@ def test_signal_stops_training_with_a_checkpoint(
     assert not outcome.completed
     assert outcome.steps in (12, 13)  # the rank may have polled just before the signal
     assert json.loads((shared / "stopped.json").read_text())["steps"] == outcome.steps  # job scripts check this file
-    assert [inspect(path).step for path in committed(shared / "checkpoints")] == [outcome.steps]
+    assert [inspect(path).step for path in committed(shared / "checkpoints")] == [10, outcome.steps]
 
 
 def leave_unfinished(shared: Path) -> None:

@@ -199,3 +199,25 @@ def test_train_points_to_the_import_for_its_flags():
     save("d.nc", X[:, 0], X[:, 1])
     refusal = hpcdist(f"{TRAIN} d.nc --task regression", code=1)
     assert "`hpcdist data import d.nc --task regression -o NEW.h5`" in refusal
+
+
+SPLITTING = """
+import numpy as np
+
+def data(seed):
+    x = np.random.default_rng(0).normal(size=(200, 3)).astype("f")
+    samples = [(x[index], x[index].argmax()) for index in np.random.default_rng(seed).permutation(200)]
+    return samples[:150], samples[150:]
+
+seeded = lambda: data(1)
+unseeded = another = lambda: data(None)
+"""
+
+
+def test_the_data_function_of_a_run_must_repeat_its_split():
+    Path("own.py").write_text(SPLITTING)
+    hpcdist(f"{TRAIN} own.py:seeded --validation 0.1")
+    assert scores("own.py:seeded") == own_scores(50)
+    hpcdist(f"{TRAIN} own.py:unseeded")
+    assert "seed its split" in hpcdist("evaluate run --data own.py:unseeded", code=1)
+    assert scores("own.py:another")[0] == 50

@@ -102,6 +102,20 @@ FLAGS = {
     "year as a name": (YEARS, "--header", {"header": True}, rows, 60),
     "classes first": (CLASSES_FIRST, "--label 0", {"label": "0"}, labels, [0, 1, 2] * 20),
     "target last": (CLASSES_FIRST, "--label 2", {"label": "2"}, labels, FRACTIONS),
+    "text in the middle": (
+        table(a=AMOUNTS, town=["Ayr", "Ely"] * 30, cost=FRACTIONS),
+        "--label cost",
+        {"label": "cost"},
+        labels,
+        FRACTIONS,
+    ),
+    "text first, and a count last": (
+        table(header=False, sex=["M", "F"] * 30, a=FRACTIONS, b=FRACTIONS[::-1], y=[row % 3 for row in ROWS]),
+        "--label 3",
+        {"label": "3"},
+        labels,
+        [0, 1, 2] * 20,
+    ),
     "named target": (
         table(target=FRACTIONS, a=AMOUNTS, cost=["low", "high"] * 30),
         "--label target",
