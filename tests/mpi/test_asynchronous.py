@@ -15,7 +15,7 @@ from rich.console import Console
 from support.train_folders import cache
 from support.training import draw_nothing
 
-from hpcdist.checkpoint import committed
+from hpcdist.checkpoint import committed, inspect
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle
 from hpcdist.train.asynchrony.passes import Passes
