@@ -49,7 +49,8 @@ class Frequency:
 
     def begin(self, step: int) -> None:
         """Schedule the first save of a launch that starts after `step` steps."""
-        self._schedule(step + FIRST if self._is_by_time else self.next_fixed(step), SHORTEST)
+        is_on_schedule = self._every or self.next_fixed(step - 1) == step  # then it matches an uninterrupted run
+        self._schedule(self.next_fixed(step) if is_on_schedule and not self._is_by_time else step + FIRST, SHORTEST)
 
     def next_fixed(self, step: int) -> float:
         """Return the first step after `step` at which a run saves if it cannot save by time."""

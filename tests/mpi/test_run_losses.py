@@ -96,6 +96,11 @@ BLOCKING = {
 }
 HARMLESS = {
     "list": {"before": "x = []", "step": "x.append(w[0])", "after": "np.save(other, x)"},
+    "gathered list": {
+        "before": "from mpi4py import MPI; x = []",
+        "step": "x.append(w[0])",
+        "after": "if logs := MPI.COMM_WORLD.gather(x): np.save(other, np.concatenate(logs))",
+    },
     "printed sum": {"before": "x = 0.0", "step": "x += w[0]\nif x > 5: print(x); x = 0.5"},
     "meter": {"before": "x = Meter()", "step": "x.update(w[0])", "below": "print(f'{x.mean()}')"},
     "other entry": {"before": "x = {'rate': 0.5, 'sum': 0.0}", "step": "x['sum'] += w[0]; w += x['rate']"},

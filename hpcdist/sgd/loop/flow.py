@@ -130,7 +130,7 @@ class Flow:
             case ast.Raise() if self.reads is not None:
                 scope.lost = set()
             case ast.If(test, body, orelse):
-                tests = [test] if self._value(test, scope) else []
+                tests = [test] if self._value(test, scope) and not _tests_for_root(test) else []
                 before = set(scope.lost)
                 for names in map(_assigned_by, (body, orelse) if tests else ()):
                     own = names & {place[-1] for place in self.places}
@@ -412,6 +412,12 @@ def _is_record(test: ast.expr, target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment under `test` keeps a best score, as in `if score > best: best = score`."""
     sides = ([each.left, *each.comparators] for each in ast.walk(test) if isinstance(each, ast.Compare))
     return any({ast.unparse(target), ast.unparse(value)} <= {*map(ast.unparse, each)} for each in sides)
+
+
+def _tests_for_root(test: ast.expr) -> bool:
+    """Return whether a condition is the result of a gather, which is true on the root whatever was gathered."""
+    value = test.value if isinstance(test, ast.NamedExpr) else test
+    return isinstance(value, ast.Call) and _name(value.func) == "gather"
 
 
 def _end_of_header(node: ast.stmt) -> int:

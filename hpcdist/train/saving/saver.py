@@ -199,13 +199,13 @@ class ShadowSaver(Saver):
         """See `Saver.save`. This does not communicate."""
         state = self._state
         number = self._take_number()
-        state.frequency.begin(state.completed_steps)
-        if state.comm.rank == state.comm.size - 1 and not self._error:
-            try:
-                state.check_state(alone=True)
-                self._store.save(number, state.state_dict(), state.metadata(), wait=last)
-            except AgreedError as error:
-                self._error = error
+        with state.frequency.saving(state.completed_steps, self._store):
+            if state.comm.rank == state.comm.size - 1 and not self._error:
+                try:
+                    state.check_state(alone=True)
+                    self._store.save(number, state.state_dict(), state.metadata(), wait=last)
+                except AgreedError as error:
+                    self._error = error
 
     def wait(self) -> None:
         """See `Saver.wait`."""

@@ -58,7 +58,9 @@ def test_a_save_does_not_begin_before_the_last_is_committed(saves):
 @pytest.mark.parametrize("seconds", [0.001, 100])
 def test_fixed_steps_do_not_depend_on_the_time_or_on_a_resume(saves, seconds):
     assert saves(Frequency(is_fixed=True), 1200, seconds=lambda step: seconds) == [10, 500, 1000]
-    assert saves(Frequency(is_fixed=True), 1200, begin=17) == [500, 1000]
+    assert saves(Frequency(is_fixed=True), 1200, begin=10) == [500, 1000]
+    assert saves(Frequency(is_fixed=True), 1200, begin=500) == [1000]
+    assert saves(Frequency(is_fixed=True), 1200, begin=17) == [27, 500, 1000]  # after a stop
 
 
 @pytest.mark.parametrize("is_fixed", [False, True])
