@@ -292,7 +292,7 @@ def test_training_is_requeued_if_a_crash_ends_its_step_before_slurm_notices(slur
 @pytest.mark.parametrize(
     ("name", "arguments", "refused", "result"),
     [
-        ("job.sbatch", [*TRAIN, "--steps", "5"], ["--seed", "6"], "summary.json"),
+        ("job.sbatch", [*TRAIN, "--steps", "5"], ["--data", "missing.h5"], "summary.json"),
         ("tune.sbatch", SMALL, ["--algorithms", "none"], "busbw.png"),
     ],
 )
