@@ -12,7 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.functions.simulated.buffers import BYTE, blocks_of, elements_of, overlap, vector_of
-from hpcdist.functions.simulated.messages import Comm, Context
+from hpcdist.functions.simulated.communicators import Context
+from hpcdist.functions.simulated.messages import Comm
 from hpcdist.functions.simulated.requests import UNDEFINED, MpiError, Operation, Request
 from hpcdist.functions.simulated.stubs import Imitation, require_simulated
 from hpcdist.functions.simulated.world import current, unsupported
@@ -311,6 +312,7 @@ class Intracomm(Comm):
         """See `MPI.Comm.Split_type`."""
         require_simulated(split_type)
         rank = current()
+        rank.world.asks_for_nodes = True
         return self._split("Split_type", UNDEFINED if split_type == UNDEFINED else rank.world.nodes[rank.number], key)
 
     def Abort(self, errorcode: int = 0) -> NoReturn:

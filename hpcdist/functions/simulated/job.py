@@ -15,7 +15,7 @@ from hpcdist.functions.loading import Function, load_own_function
 from hpcdist.functions.places import is_users_file, place_of
 from hpcdist.functions.simulated.buffers import reason_for
 from hpcdist.functions.simulated.collectives import Intracomm
-from hpcdist.functions.simulated.messages import GIVEN
+from hpcdist.functions.simulated.communicators import GIVEN
 from hpcdist.functions.simulated.modules import DeviceArray
 from hpcdist.functions.simulated.world import Fault, Limits, Rank, World
 from hpcdist.functions.wrong_sums import Sums, first_run, named

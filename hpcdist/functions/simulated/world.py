@@ -81,6 +81,13 @@ def current() -> Rank:
     return getattr(_LOCAL, "rank", None) or unsupported("MPI in a thread of its own")
 
 
+def node_name() -> str:
+    """Return the name of the calling rank's node."""
+    rank = current()
+    rank.world.asks_for_nodes = True
+    return f"node{rank.world.nodes[rank.number]}"
+
+
 def unsupported(what: str) -> NoReturn:
     """End the call without a verdict. The user's code cannot catch that."""
     place = place_in(sys._getframe())
@@ -201,6 +208,9 @@ class World:
         luck: In a random run, it decides the order of the ranks, and which sends are buffered.
         buffered_share: The probability that a standard send is buffered.
         race: The first call whose result can depend on timing, with its place, or "".
+        asks_for_nodes: Whether the code has asked where its ranks are.
+        remarks: What is legal on some libraries only, by kind. Each is a clause for the verdict.
+        unfreed: For each communicator that a rank has created and not freed, the place of its creation.
         observe: Gets each operation when it is started, and when it is completed, with True.
         messages: The messages and collectives of the last call.
         nbytes: Their size.
@@ -217,6 +227,9 @@ class World:
         self.luck: random.Random | None = None
         self.buffered_share = 0.0
         self.race = ""
+        self.asks_for_nodes = False
+        self.remarks: dict[str, str] = {}
+        self.unfreed: dict[object, str] = {}
         self.observe: Callable[[Any, bool], None] | None = None
         self.messages = self.nbytes = self.progress = 0
         self.polling: deque[Rank] = deque()
