@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import wraps
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import xxhash
 
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from hpcdist.algorithms.mistakes import Source
 
 ScheduleFactory = Callable[..., Schedule]
+F = TypeVar("F", bound=Callable[..., Any])  # a `ScheduleFactory`, or a function of (comm, buffer)
 FILE = ".py:"  # separator in FILE.py:FUNCTION
 EXPLICIT = "explicit:"  # precedes code that calls MPI itself: that of `hpcdist.explicit`, or a user's FILE.py:FUNCTION
 MAIN = ("ring", "halving_doubling", "binary_blocks")
@@ -50,10 +51,11 @@ def add(name: str, function: ScheduleFactory) -> None:
     _registered[name] = function
 
 
-def supports(ranks: Collection[int] | Callable[[int], bool]) -> Callable[[ScheduleFactory], ScheduleFactory]:
+def supports(ranks: Collection[int] | Callable[[int], bool]) -> Callable[[F], F]:
     """Return a decorator that declares the numbers of ranks for which a custom algorithm exists.
 
-    `hpcdist verify` skips the other rank counts, and everything else refuses them without calling the function.
+    It decorates a function that returns a schedule, or one of (comm, buffer). `hpcdist verify` and studies skip the
+    other rank counts, and plans and training refuse them without calling the function.
 
     Args:
         ranks: The rank counts, such as `[4, 8]` or `range(2, 17)`, or a function that returns whether it supports one.
@@ -67,32 +69,43 @@ def supports(ranks: Collection[int] | Callable[[int], bool]) -> Callable[[Schedu
     if not (is_list or callable(ranks)):
         raise TypeError(f"supports takes rank counts, such as [4, 8], or a function of one, got {ranks!r:.60}")
 
-    def decorate(function: ScheduleFactory) -> ScheduleFactory:
+    def decorate(function: F) -> F:
         if not callable(function):
             raise TypeError("supports needs the rank counts as its argument, as in @supports([4, 8])")
 
         @wraps(function)
-        def declared(*arguments: Any, **named: Any) -> Schedule:
+        def declared(*arguments: Any, **named: Any) -> Any:
             return function(*arguments, **named)
 
         setattr(declared, SUPPORTS, ranks)
-        return declared
+        return cast("F", declared)
 
     if callable(ranks):  # after a bare @supports, this is the algorithm, whose line the error above should name
         vars(decorate)["__wrapped__"] = ranks
     return decorate
 
 
-def is_supported(name: str, size: int) -> bool:
-    """Return False if `name` is a user-defined algorithm that declares its rank counts, and `size` is not among them.
+def is_supported(algorithm: str | Callable[..., Any], size: int) -> bool:
+    """Return False if a user's function declares its rank counts with `supports`, and `size` is not among them.
+
+    Args:
+        algorithm: The function, or the name of an algorithm that is a schedule.
+        size: Number of ranks.
 
     Raises:
         ValueError: If the algorithm cannot be loaded, or its declaration fails.
     """
-    ranks = getattr(function_of(without_digest(name)), SUPPORTS, None) if is_custom(name) else None
+    from hpcdist.algorithms.mistakes import Source
+
+    if isinstance(algorithm, str):
+        name = without_digest(algorithm)
+        ranks = getattr(function_of(name), SUPPORTS, None) if is_custom(algorithm) else None
+    else:
+        name = getattr(algorithm, "__name__", "the function")
+        ranks = getattr(algorithm, SUPPORTS, None)
     if not callable(ranks):
         return ranks is None or size in ranks
-    with source_of(name, size).at(ranks).running():
+    with Source(f"{name} for {size} rank{'s' * (size != 1)}").at(ranks).running():
         return bool(ranks(size))
 
 
