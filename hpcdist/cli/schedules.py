@@ -248,19 +248,26 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
             ordered = algorithms.allreduce(like, size) if like else schedule
             canonical += [size] * has_canonical_order(ordered)
         took = time.perf_counter() - begun
-        which = ranks if sizes == asked else f"{_listed(sizes)}; it supports no others of {ranks}"
         click.echo(
-            f"{name}: verified for {len(sizes)} sizes ({which}), {checked} interleavings checked, in {took:.1f} s"
+            f"{name}: verified for {_counted(sizes, asked, ranks)}, {checked} interleavings checked, in {took:.1f} s"
         )
         if schedule.contract.kind != "allgather":
             click.echo(f"    canonical order: {_which(canonical, sizes)}")
 
 
+def _counted(sizes: list[int], asked: list[int], written: str) -> str:
+    which = written if {*sizes} == {*asked} else f"{_listed(sizes)}; it supports no others of {written}"
+    return f"{len(sizes)} sizes ({which})"
+
+
 def _verify_explicit(name: str, sizes: list[int], written: str, ranks_per_node: int | None) -> None:
     begun = time.perf_counter()
-    lines = verify_function(name, sizes, ranks_per_node)
+    supported, unreached, lines = verify_function(name, sizes, ranks_per_node)
     took = time.perf_counter() - begun
-    click.echo(printable(f"{name}: verified for {len(sizes)} sizes ({written}), in {took:.1f} s"))
+    how = "verified in part" if unreached else "verified"
+    click.echo(printable(f"{name}: {how} for {_counted(supported, sizes, written)}, in {took:.1f} s"))
+    if unreached:
+        click.echo(f"    not checked: no call has reached the branch at {unreached}")
     for line in lines:
         click.echo(f"    {line}")
 

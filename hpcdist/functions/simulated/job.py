@@ -10,13 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN
-from hpcdist.functions.loading import Function, load_own_function
+from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, is_supported
+from hpcdist.functions.loading import HOW_TO_BE_LOSSY, Function, load_own_function
 from hpcdist.functions.places import is_users_file, place_of
 from hpcdist.functions.simulated.buffers import reason_for
+from hpcdist.functions.simulated.cases import random_terms as random_terms
 from hpcdist.functions.simulated.collectives import Intracomm
 from hpcdist.functions.simulated.communicators import GIVEN
-from hpcdist.functions.simulated.modules import DeviceArray
+from hpcdist.functions.simulated.modules import DeviceArray, isinstance_as_in_cupy
 from hpcdist.functions.simulated.world import Fault, Limits, Rank, World
 from hpcdist.functions.wrong_sums import Sums, first_run, named
 from hpcdist.util.paths import GivenPath
@@ -29,6 +30,7 @@ DIGITS = 8  # of that size in a float32
 MOST_COUNTED = 64  # ranks whose terms are counted in a wrong sum
 SHORTEST_EXPLAINED = 64  # elements
 SMALL_ERROR = 0.1  # a missing or doubled term changes a sum by at least 1
+LOSSY_ERROR = 0.5
 
 
 class Outcome(NamedTuple):
@@ -36,14 +38,6 @@ class Outcome(NamedTuple):
 
     results: list[NDArray]
     returned: list[Any]
-
-
-def random_terms(ranks: int, length: int, seed: int = 0) -> NDArray[np.float32]:
-    """Return each rank's buffer. The magnitudes are from 1 to 2, so that no term can vanish in the rounding."""
-    bits = np.random.default_rng([ranks, length, seed]).integers(1 << 32, size=(ranks, length), dtype=np.uint32)
-    bits &= 0x807F_FFFF  # a random sign and mantissa
-    bits |= 0x3F80_0000
-    return bits.view(np.float32)
 
 
 def _load(name: str) -> Function:
@@ -66,7 +60,10 @@ class Job:
     """The function `name`, imported anew by each rank of a new world.
 
     Attributes:
-        mentions_cupy: Whether the function's own files do. Its buffers then have the methods of CuPy arrays.
+        is_supported: Whether the function exists for this number of ranks.
+        mentions_cupy: Whether the function's own files do.
+        on_gpu: Whether the buffers stand for CuPy arrays. By default they do if the files mention CuPy.
+        dtype: That of the buffers.
 
     Raises:
         NoVerdictError: From any method, if the function makes a call that is not simulated, or does not end.
@@ -75,26 +72,42 @@ class Job:
     def __init__(self, name: str, nodes: Sequence[int], limits: Limits) -> None:
         self.world = World(nodes, limits)
         self._functions: dict[int, Function] = {}
+        self._comms = [Intracomm(GIVEN) for _ in nodes]
+        self._buckets: dict[tuple[int, int], NDArray] = {}  # by rank and length
+        self.is_supported = True
         self.world.call(lambda rank: self._load(rank, name))
         files = (getattr(module, "__file__", None) or "" for module in self.world.ranks[0].modules.modules.values())
         self.mentions_cupy = any(is_users_file(file) and b"cupy" in Path(file).read_bytes() for file in files)
+        self.on_gpu = self.mentions_cupy
+        self.dtype = "float32"
 
     def _load(self, rank: Rank, name: str) -> None:
         try:
-            self._functions[rank.number] = _load(name)
+            self._functions[rank.number] = function = _load(name)
+            self.is_supported = is_supported(function, len(self.world.ranks))
+            if not self.is_supported:
+                rank.fail(UNLOADABLE, f"{name} does not support {plural(len(self.world.ranks), 'rank')}")
         except ValueError as error:
             place = place_of(error.__cause__ or error)
             rank.fail(UNLOADABLE, f"{error}" + (f" ({rank}, at {place})" if place else ""))
 
     def call(self, *inputs: NDArray[np.float32]) -> list[Outcome] | Fault:
-        """Call the function on each of `inputs`, which has a row for each rank. No barrier separates the calls."""
-        kind = DeviceArray if self.mentions_cupy else np.ndarray
-        outcomes = [Outcome([row.copy() for row in terms], [None] * len(terms)) for terms in inputs]
+        """Call the function on each of `inputs`, which has a row for each rank. No barrier separates the calls.
+
+        As in training, several calls use one slice of a longer array again. Each third one gets a new array.
+        """
+        outcomes = [Outcome([*terms], [None] * len(terms)) for terms in inputs]
 
         def body(rank: Rank) -> None:
-            for results, returned in outcomes:
-                function = self._functions[rank.number]
-                returned[rank.number] = function(Intracomm(GIVEN), results[rank.number].view(kind))
+            number = rank.number
+            for module in rank.modules.modules.values() if self.on_gpu else ():
+                vars(module).setdefault("isinstance", isinstance_as_in_cupy)
+            for call, (results, returned) in enumerate(outcomes):
+                is_bucket = len(inputs) > 1 and call % 3 != 2
+                buffer = self._bucket(number, results[number].size) if is_bucket else self._array(results[number].size)
+                buffer[:] = results[number]
+                returned[number] = self._functions[number](self._comms[number], buffer)
+                results[number] = np.asarray(buffer).astype(np.float32, copy=is_bucket)
                 for operation in rank.open:
                     if operation.has_peer:
                         text = f"{rank} returns without a Wait for its {operation}, at {operation.place}"
@@ -103,18 +116,36 @@ class Job:
         fault = self.world.outcome or self.world.call(body)
         return fault if isinstance(fault, Fault) else outcomes
 
-    def fault_for(self, *inputs: NDArray[np.float32], explains: bool = False) -> Fault | None:
-        """Act like `call`, and return what is wrong, if anything. If it `explains` a wrong sum, it calls again."""
-        outcomes = self.call(*inputs)
+    def _array(self, length: int) -> NDArray:
+        return (DeviceArray if self.on_gpu else np.ndarray)(length, self.dtype)
+
+    def _bucket(self, rank: int, length: int) -> NDArray:
+        if (rank, length) not in self._buckets:
+            self._buckets[rank, length] = self._array(length + 2)[1:-1]
+        return self._buckets[rank, length]
+
+    def fault_for(self, *inputs: NDArray[np.float32], explains: bool = False, scale: float = 1.0) -> Fault | None:
+        """Call the function on `inputs` times `scale`, and return what is wrong. If it `explains`, it calls again."""
+        outcomes = self.call(*(terms if scale == 1 else terms * np.float32(scale) for terms in inputs))
         if isinstance(outcomes, Fault):
             return outcomes
-        faults = (self._fault_of(terms, outcome, explains) for terms, outcome in zip(inputs, outcomes, strict=True))
-        return next(filter(None, faults), None)
+        for call, (terms, outcome) in enumerate(zip(inputs, outcomes, strict=True)):
+            for result in outcome.results if scale != 1 else ():
+                result /= np.float32(scale)
+            if fault := self._fault_of(terms, outcome, explains, is_alone=len(inputs) == 1 and scale == 1):
+                later = [f"this is call {call + 1} in a row with that length"] if call else []
+                return Fault(fault.kind, [*fault.lines, *later])
+        return None
 
-    def _fault_of(self, terms: NDArray[np.float32], outcome: Outcome, explains: bool) -> Fault | None:
+    @property
+    def is_lossy(self) -> bool:
+        """Whether the function declares that it rounds on purpose."""
+        return getattr(self._functions.get(0), "lossy", False) is True
+
+    def _fault_of(self, terms: NDArray[np.float32], outcome: Outcome, explains: bool, is_alone: bool) -> Fault | None:
         size = len(terms)
         tolerance = (size + 1) * 2 * size * float(np.finfo(np.float32).eps)  # for any order of additions
-        sums = Sums(terms.sum(0, np.float64), tolerance, size)
+        sums = Sums(terms.sum(0, np.float64), LOSSY_ERROR if self.is_lossy else tolerance, size)
         first = outcome.results[0]
         differing = [rank for rank, result in enumerate(outcome.results) if not np.array_equal(result, first)]
         wrong = [rank for rank in dict.fromkeys([0, *differing]) if sums.errors_of(outcome.results[rank]).any()]
@@ -125,7 +156,7 @@ class Job:
             # A function that drops a remainder leaves a short buffer unchanged too.
             if len(mistakes) == 1 and first.size >= max(size, SHORTEST_EXPLAINED) and (mistake := mistakes.pop()):
                 return Fault(mistake, [mistake])
-            text = self._wrong_sum(terms, sums, wrong[0], outcome.results[wrong[0]]) if explains else ""
+            text = self._wrong_sum(terms, sums, wrong[0], outcome.results[wrong[0]], is_alone) if explains else ""
             return Fault("wrong sum", [f"wrong sum: {text}"])
         if not differing:
             return None
@@ -140,8 +171,8 @@ class Job:
             ],
         )
 
-    def _wrong_sum(self, terms: NDArray[np.float32], sums: Sums, rank: int, result: NDArray) -> str:
-        """Describe the first wrong elements in the `result` of `rank`."""
+    def _wrong_sum(self, terms: NDArray[np.float32], sums: Sums, rank: int, result: NDArray, is_alone: bool) -> str:
+        """Describe the first wrong elements of `rank`. Only for a call that `is_alone` do others show their terms."""
         errors = sums.errors_of(result)
         part = first_run(errors)
         index = part.start
@@ -149,8 +180,8 @@ class Job:
         if np.isnan(result[index]) and (reason := reason_for(result[index])):
             return f"{where} is undefined, because {reason}"
         if (largest := np.abs(result - sums.total).max()) < SMALL_ERROR and errors.sum() > 1:
-            return f"{where} is off by up to {largest:.2g}, more than float32 loses on terms from 1 to 2"
-        counts = self._counts(terms.shape, rank)
+            return f"{where} is off by up to {largest:.2g} of a term, more than float32 loses; {HOW_TO_BE_LOSSY}"
+        counts = self._counts(terms.shape, rank) if is_alone else None
         if counts is not None:
             part = slice(index, index + first_run((errors & (counts == counts[:, [index]]).all(0))[index:]).stop)
             where = f"on rank {rank}, {named(part)}"

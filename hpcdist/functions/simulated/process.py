@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcdist.algorithms.custom import check_explicit
 from hpcdist.functions.places import is_users_file
@@ -19,14 +19,28 @@ from hpcdist.util.paths import GivenPath
 UNWANTED = ("HPCDIST_DROPIN", "HPCDIST_TIMELINE")
 
 
-def verify_function(name: str, sizes: Sequence[int], ranks_per_node: int | None = None) -> list[str]:
-    """Verify the explicit code `name` on each of these rank counts, and return lines on what was checked.
+class Verdict(NamedTuple):
+    """What was checked of a function in which no fault was found.
+
+    Attributes:
+        sizes: The rank counts that it supports.
+        unreached: The places of the branches that no call has reached, or "".
+        lines: What else the report says.
+    """
+
+    sizes: list[int]
+    unreached: str
+    lines: list[str]
+
+
+def verify_function(name: str, sizes: Sequence[int], ranks_per_node: int | None = None) -> Verdict:
+    """Verify the explicit code `name` on each of these rank counts.
 
     Raises:
         ScheduleError: If the function is wrong. The message is the report.
         ValueError: If it cannot be loaded or verified.
     """
-    return _ask(f"cannot verify {name}", "verify", check_explicit(name), sizes, ranks_per_node).split("\n")
+    return _ask(f"cannot verify {name}", "verify", check_explicit(name), sizes, ranks_per_node)
 
 
 def schedule_of(name: str, nodes: Sequence[int], nbytes: int) -> tuple[Schedule, int]:

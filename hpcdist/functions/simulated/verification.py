@@ -1,55 +1,37 @@
-"""`hpcdist verify` for a function: the cases that it is tried on, and the report."""
+"""`hpcdist verify` for a function: which cases it is tried on, and the report."""
 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from enum import Enum
 from itertools import groupby
-from typing import NamedTuple
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN
 from hpcdist.errors import ScheduleError
-from hpcdist.functions.simulated.job import UNLOADABLE, Job, random_terms
+from hpcdist.functions.simulated import cases
+from hpcdist.functions.simulated.cases import LONG_TOTAL, Case, Kind, Setting, Values, even_length, random_terms
+from hpcdist.functions.simulated.job import UNLOADABLE, Job
+from hpcdist.functions.simulated.process import Verdict
+from hpcdist.functions.simulated.users_code import UsersCode
 from hpcdist.functions.simulated.world import Fault, Limits, NoVerdictError, UnendingError
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.sizes import abridged, plural
-from hpcdist.util.text_files import printable_lines
+from hpcdist.util.text_files import printable, printable_lines
 
 MOST_RANKS = 1024
 MOST_THREADS = 20_000  # the sum of all rank counts
 MOST_MESSAGES = 1_000_000  # of one call on each of the rank counts together
 QUICK_RANKS = 33  # up to here, long buffers are tried too
-LONG_TOTAL = 1 << 21  # elements of all ranks' long buffers; on any rank count, a chunk exceeds usual eager limits
 LONG_SECONDS = 2.0  # between two messages, beyond which long buffers are left out
+NAMED_TOTAL = 1 << 27  # elements, in all the calls on one rank count whose lengths the code names
+MOST_NAMED = 100  # such calls
+CALLS = range(40, 1100)  # in a row; more than the least if the code names such a number
 RANDOM_RUNS = 8  # for each length, if the result can depend on timing
 FEW_POLLS = 100  # that show a deadlock, once one has been found with the full number
 SHOWN_FAULTS = 3
-
-
-class Lengths(Enum):
-    """The kinds of length that a report tells apart."""
-
-    DIVIDED = "lengths that the ranks divide"
-    UNDIVIDED = "lengths that the ranks do not divide"
-    SHORT = "fewer elements than ranks"
-    LONG = "long buffers"
-
-
-class Case(NamedTuple):
-    """A call on `size` ranks. With a `seed`, two calls in a random order of the ranks."""
-
-    size: int
-    length: int
-    kind: Lengths
-    seed: int | None = None
-
-
-def even_length(size: int, least: int) -> int:
-    """Return a length from `least` on that the ranks divide, and if it is not too long, their power of two as well."""
-    unit = math.lcm(size, 1 << (size.bit_length() - 1))
-    unit = unit if unit * size <= 2 * LONG_TOTAL else 4 * size
-    return unit * math.ceil(least / unit)
+ARRAYS = "NumPy arrays", "CuPy arrays"
 
 
 def limits_for(size: int) -> Limits:
@@ -79,99 +61,227 @@ def require_feasible(name: str, sizes: Sequence[int]) -> None:
         )
 
 
-def _cases(size: int) -> Iterator[Case]:
-    even = even_length(size, 64)
-    yield from (Case(size, length, Lengths.DIVIDED) for length in (even, 3 * size))
-    if size > 1:
-        yield from (Case(size, length, Lengths.UNDIVIDED) for length in (even + size - 1, size + 1))
-        yield from (Case(size, length, Lengths.SHORT) for length in sorted({size - 1, 1}))
-
-
 class Verification:
-    """Tries the function `name` on each rank count of `sizes`, with `ranks_per_node` or else on one node."""
+    """Tries the function `name` on each rank count of `sizes`. `ranks_per_node` fixes their nodes."""
 
     def __init__(self, name: str, sizes: Sequence[int], ranks_per_node: int | None) -> None:
         self._name = name
         self._sizes = sorted({*sizes})
-        self._ranks_per_node = ranks_per_node or max(sizes)
+        self._ranks_per_node = ranks_per_node
         self._polls = Limits(0).polls
-        self._failed: dict[Lengths, set[int]] = {kind: set() for kind in Lengths}
-        self._faults: dict[str, tuple[Case, Fault]] = {}  # the first of each kind
+        self._code = UsersCode()
+        self._on_gpu: bool | None = None  # in most cases
+        self._has_both_arrays = False
+        self._asks_for_nodes = False
+        self._present: tuple[Setting, Job] | None = None
+        self._failed: dict[Kind, set[int]] = {kind: set() for kind in Kind}
+        self._faults: dict[str, tuple[Case, Fault, list[Case]]] = {}  # the first of each kind, and its job's history
+        self._history: list[Case] = []
         self._passed: list[Case] = []
-        self._why_not_long = ""
-        self._mentions_cupy = name in EXPLICIT_MAIN
+        self._too_long = math.inf
+        self._remarks: dict[str, str] = {}
 
-    def run(self) -> str:
-        """Return the report on a correct function, without its name.
+    def run(self) -> Verdict:
+        """Return what was checked of a correct function.
 
         Raises:
             ScheduleError: With the report, if the function is wrong.
             ValueError: If it cannot be loaded. It is a `NoVerdictError` if it cannot be verified.
         """
         require_feasible(self._name, self._sizes)
+        self._sizes = [size for size in self._sizes if self._job(Setting((0,) * size)).is_supported]
+        if not self._sizes:
+            raise NoVerdictError("it supports none of these rank counts")
+        thorough = cases.thorough_sizes(self._sizes)
+        self._choose_arrays(thorough[-1])
         for size in self._sizes:
-            self._try_size(size)
+            self._try_size(size, size in thorough and size <= QUICK_RANKS)
+            if size == max(thorough) and not self._code.unreached():
+                self._code.stop()
+        if not self._faults:
+            self._try_named_lengths(thorough)
+        if not self._faults:
+            self._try_for_unreached(thorough[0])
+        self._code.stop()
         if not self._passed and [*self._faults] == [UNLOADABLE]:
             raise ValueError(self._faults[UNLOADABLE][1].lines[0])
         if self._faults:
             raise ScheduleError(printable_lines(f"{self._name} is wrong", *self._explanations(), self._what_works()))
-        return printable_lines(*self._coverage())
+        unreached = [f"{os.path.relpath(file, GivenPath())}:{node.lineno}" for file, node in self._code.unreached()]
+        return Verdict(self._sizes, printable(abridged(unreached, 12)), [*map(printable, self._coverage())])
 
-    def _job(self, size: int) -> Job:
-        nodes = [rank // self._ranks_per_node for rank in range(size)]
-        job = Job(self._name, nodes, limits_for(size)._replace(polls=self._polls))
-        self._mentions_cupy |= job.mentions_cupy
+    # --- the cases ---
+
+    def _usual(self, size: int) -> Setting:
+        return Setting(tuple(rank // (self._ranks_per_node or size) for rank in range(size)), bool(self._on_gpu))
+
+    def _choose_arrays(self, size: int) -> None:
+        """Try both kinds of array if the code mentions CuPy. It may reject one of them at once."""
+        self._on_gpu = self._job(self._usual(size)).mentions_cupy
+        if self._on_gpu or self._name in EXPLICIT_MAIN:
+            self._remarks["streams"] = (
+                "NumPy stood in for CuPy, so waits for the stream were not checked; sweep with --device cuda"
+            )
+        if self._on_gpu:
+            on_host, on_gpu = (self._rejection(self._usual(size)._replace(on_gpu=each)) for each in (False, True))
+            self._has_both_arrays = not (on_host or on_gpu)
+            self._on_gpu = bool(on_host) or self._has_both_arrays
+            if bool(on_host) != bool(on_gpu):
+                self._remarks["streams" if on_gpu else "arrays"] = (
+                    f"{ARRAYS[bool(on_gpu)]} were not checked, because {on_host or on_gpu}"
+                )
+
+    def _rejection(self, setting: Setting) -> str:
+        """Return why the function does not take such buffers, or ""."""
+        job = self._job(setting)
+        try:
+            fault = _fault_in(job, next(cases.short_cases(setting)))
+        except UnendingError:
+            raise
+        except NoVerdictError as error:
+            return str(error)
+        is_early = fault and fault.kind.startswith("exception") and not job.world.messages
+        return fault.lines[0] if fault and is_early and "NameError" not in fault.lines[0] else ""
+
+    def _try_size(self, size: int, is_thorough: bool) -> None:
+        usual = self._usual(size)
+        self._try_setting(usual, is_thorough)
+        if self._has_failed(size):
+            return
+        if is_thorough:
+            first = next(cases.short_cases(usual))
+            for values in [*Values][1:]:
+                if values.scale == 1 or not self._job_for(usual).is_lossy:
+                    for length in (first.length, cases.MEDIUM[1] + 1):
+                        self._try(Case(usual, length, Kind.VALUES, 3, values))
+            if self._has_both_arrays:
+                self._try_setting(usual._replace(on_gpu=False), size <= 4, Kind.ARRAYS)
+        if self._asks_for_nodes and not self._ranks_per_node:
+            for nodes in cases.placements(size)[: None if is_thorough else 1]:
+                self._try_setting(usual._replace(nodes=nodes), is_thorough, Kind.NODES)
+
+    def _try_setting(self, setting: Setting, is_thorough: bool, kind: Kind | None = None) -> None:
+        """Call the function as one job would, with short and long buffers and with some again."""
+        size = len(setting.nodes)
+        short = [case._replace(kind=kind or case.kind) for case in cases.short_cases(setting)]
+        traffic = 0.0  # a rank's bytes over its buffer's
+        for case in short:
+            self._try(case, draws=case in short[:3:2])
+            traffic = traffic or self._job_for(setting).world.nbytes / (4 * size * case.length)
+        if size in self._failed[short[0].kind]:
+            return
+        self._try(short[0]._replace(kind=kind or Kind.REPEATED, calls=4 if is_thorough else 3))
+        if size > QUICK_RANKS or (kind and not is_thorough):
+            return
+        longest = int(LONG_TOTAL / max(2, size) / max(1, traffic / 8))
+        remainder = size not in self._failed[Kind.UNDIVIDED]
+        for least in [*(length for length in cases.MEDIUM if length < longest), longest]:
+            case = Case(setting, even_length(size, least) + remainder, kind or Kind.LONG)
+            self._try(case, draws=is_thorough)
+            if is_thorough and not self._has_failed(size) and (least < longest or size <= 3):
+                self._try(case._replace(kind=kind or Kind.REPEATED, calls=3))
+        for case in short if is_thorough and not self._has_failed(size) else ():
+            self._try(case._replace(kind=kind or Kind.REPEATED, calls=2))
+
+    def _try_named_lengths(self, sizes: Sequence[int]) -> None:
+        """Try the numbers of the code as lengths, and as a number of calls. The first rank count gets the longest."""
+        numbers = self._code.numbers()
+        for size in sizes[: 3 if sizes[0] <= QUICK_RANKS else 0]:
+            usual = self._usual(size)
+            lengths = cases.named_lengths(numbers, size)
+            left = NAMED_TOTAL if size == sizes[0] else 4 * LONG_TOTAL
+            for length in lengths[:: 1 + len(lengths) // MOST_NAMED]:
+                calls = 3 if length * size <= LONG_TOTAL // 8 else 1
+                if (left := left - length * size * calls) >= 0:
+                    self._try(Case(usual, length, Kind.LONG, calls), draws=calls > 1 and size == sizes[0])
+        if sizes[0] <= QUICK_RANKS and not self._faults:
+            calls = 2 + max(number for number in {*numbers, CALLS[0]} if number in CALLS)
+            first = next(cases.short_cases(self._usual(sizes[0])))
+            self._try(first._replace(kind=Kind.REPEATED, calls=min(calls, CALLS[0] + 10_000 // sizes[0] ** 2)))
+
+    def _try_for_unreached(self, size: int) -> None:
+        """Try other types of array. A fault counts only if the code has a branch for the type."""
+        usual = self._usual(size)
+        for setting in (usual._replace(on_gpu=True), usual._replace(dtype="float64")):
+            before = self._code.unreached()
+            if before and setting != usual:
+                rejection = self._rejection(setting)
+                if self._code.unreached() != before and rejection:
+                    self._remarks[str(setting)] = f"{_arrays_of(setting)} were not checked, because {rejection}"
+                elif self._code.unreached() != before:
+                    self._try_setting(setting, True, Kind.ARRAYS)
+
+    # --- one case ---
+
+    def _job(self, setting: Setting) -> Job:
+        job = Job(self._name, setting.nodes, limits_for(len(setting.nodes))._replace(polls=self._polls))
+        job.on_gpu = setting.on_gpu
+        job.dtype = setting.dtype
+        self._code.add(job.world.ranks[0].modules.modules.values())
         return job
 
-    def _try_size(self, size: int) -> None:
-        self._present = self._job(size)
-        cases = [*_cases(size)]
-        traffic = 0.0  # a rank's bytes over its buffer's
-        for case in cases:
-            self._try(case)
-            traffic = traffic or self._present.world.nbytes / (4 * size * case.length)
-        is_racy = bool(self._present.world.race)
-        if size <= QUICK_RANKS and size not in self._failed[Lengths.DIVIDED] and not self._why_not_long:
-            length = even_length(size, int(LONG_TOTAL / max(2, size) / max(1, traffic / 8)))
-            self._try_long(Case(size, length + (size not in self._failed[Lengths.UNDIVIDED]), Lengths.LONG))
-        if is_racy and size > 1:
-            for seed in range(RANDOM_RUNS if size <= QUICK_RANKS else 2):
-                for case in cases[:3:2]:
-                    self._try(case._replace(seed=seed))
+    def _job_for(self, setting: Setting) -> Job:
+        """Return the job of the previous case, unless that had another setting or has ended."""
+        if not self._present or self._present[0] != setting or self._present[1].world.outcome:
+            self._present = setting, self._job(setting)
+            self._history = []
+        return self._present[1]
 
-    def _try_long(self, case: Case) -> None:
-        self._renew(case.size)
-        world = self._present.world
-        world.limits = world.limits._replace(seconds=LONG_SECONDS)
-        try:
-            self._try(case)
-        except UnendingError as error:  # such as a loop over the elements
-            self._why_not_long = f"{case.length} elements on {plural(case.size, 'rank')} took too long: {error}"
+    def _has_failed(self, size: int) -> bool:
+        return any(size in sizes for sizes in self._failed.values())
 
-    def _renew(self, size: int) -> None:
-        if self._present.world.outcome:
-            self._present = self._job(size)
-
-    def _try(self, case: Case) -> None:
-        if case.size in self._failed[case.kind]:
+    def _try(self, case: Case, draws: bool = False) -> None:
+        """Try a case. If its result can depend on timing and it `draws`, also try it with MPI's choices at random."""
+        if case.size in self._failed[case.kind] or case.length >= self._too_long:
             return
-        self._renew(case.size)
-        if fault := _fault_in(self._present, case):
+        job = self._job_for(case.setting)
+        world = job.world
+        is_long = case.length >= cases.MEDIUM[0] and case.length > even_length(case.size, 64) + case.size
+        messages = limits_for(case.size).messages * min(case.calls, 3)
+        world.limits = world.limits._replace(messages=messages, seconds=LONG_SECONDS if is_long else Limits(0).seconds)
+        world.race = ""
+        unfreed = {*world.unfreed}
+        try:
+            fault = _fault_in(job, case)
+        except UnendingError as error:  # such as a loop over the elements
+            if not is_long:
+                raise
+            self._too_long = case.length
+            self._remarks["long"] = f"buffers of {case.length} elements or more were not checked, because {error}"
+            return
+        self._code.add(world.ranks[-1].modules.modules.values())
+        self._asks_for_nodes |= world.asks_for_nodes
+        self._remarks = world.remarks | self._remarks
+        if fault:
             self._failed[case.kind].add(case.size)
-            self._faults.setdefault(fault.kind, (case, fault))
+            self._faults.setdefault(fault.kind, (case, fault, self._history))
             self._polls = FEW_POLLS if fault.kind == "deadlock" else self._polls
-        else:
-            self._passed.append(case)
+            self._present = None
+            return
+        leaked = [place for comm, place in world.unfreed.items() if comm not in unfreed]
+        if case.calls >= CALLS[0] and len(leaked) >= case.calls - 2:
+            self._remarks["leak"] = (
+                f"it leaks communicators: each call creates one at {leaked[-1]}, and never calls Free. MPICH fails "
+                "after about 2,000; free it, or create it once"
+            )
+        self._history.append(case)
+        self._passed.append(case)
+        if draws and world.race and case.size > 1:
+            for seed in range(
+                RANDOM_RUNS if case.size <= QUICK_RANKS and case.length * case.size <= LONG_TOTAL // 8 else 2
+            ):
+                self._try(case._replace(calls=2, seed=seed))
+
+    # --- the report ---
 
     def _explanations(self) -> Iterator[str]:
-        for case, fault in [*self._faults.values()][:SHOWN_FAULTS]:
+        for case, fault, history in [*self._faults.values()][:SHOWN_FAULTS]:
             remarks = []
-            job = self._job(case.size)
+            job = self._job(case.setting)
             again = _fault_in(job, case, explains=True)
-            if again is None:  # so it depends on the calls before it
-                job = self._job(case.size)
-                earlier = [each for each in self._passed if each.size == case.size]
-                again = next(filter(None, (_fault_in(job, each, explains=True) for each in (*earlier, case))), None)
+            if again is None:
+                job = self._job(case.setting)
+                again = next(filter(None, (_fault_in(job, each, explains=True) for each in (*history, case))), None)
                 remarks.append("this happens only after earlier calls in the same process")
             elif case.seed is not None:
                 remarks.append("this happens only if the messages arrive in another order, or belong to the next call")
@@ -182,19 +292,27 @@ class Verification:
                 remarks.append(f"it works only while MPI buffers the sends, as it does for small ones; use {remedy}")
             if job.world.race and (case.seed is not None or "from any rank" in job.world.race):
                 remarks.append(f"the order of arrival decides what its {job.world.race} gets")
+            if case.kind is Kind.NODES:
+                remarks.append(
+                    f"the ranks are on the nodes {abridged(case.setting.nodes, 12)}; --ranks-per-node sets them"
+                )
+            if case.kind is Kind.ARRAYS or self._has_both_arrays:
+                remarks.append(f"the buffers are {_arrays_of(case.setting)}")
+            if case.values.value:
+                remarks.append(f"the buffers hold {case.values.value}")
             first, *others = (again or fault).lines
             yield f"  on {plural(case.size, 'rank')}, with {plural(case.length, 'element')}: {first}"
             yield from (f"    {line}" for line in (*others, *remarks))
 
     def _works_if_buffered(self, case: Case) -> bool:
-        job = self._job(case.size)
+        job = self._job(case.setting)
         job.world.buffered_share = 1.0
         with suppress(NoVerdictError):
-            return not isinstance(job.call(random_terms(case.size, case.length)), Fault)
+            return not isinstance(job.call(*case.terms()), Fault)
         return False
 
     def _what_works(self) -> str:
-        working = [size for size in self._sizes if size not in self._failed[Lengths.DIVIDED]]
+        working = [size for size in self._sizes if size not in self._failed[Kind.DIVIDED]]
         several = {*working} - {1}
         powers = [size for size in self._sizes if size.bit_count() == 1]
         if not several:
@@ -206,27 +324,34 @@ class Verification:
         else:
             counts = f"only on {_in_ranges(working)} ranks"
         exceptions = []
-        for kind in (Lengths.UNDIVIDED, Lengths.SHORT, Lengths.LONG):
+        for kind in [*Kind][1:]:
             if failed := sorted(self._failed[kind] & {*working}):
                 where = "" if several <= {*failed} else f" on {_in_ranges(failed)} ranks"
                 exceptions.append(f"{kind.value}{where}")
-        if self._failed[Lengths.UNDIVIDED] >= several and self._failed[Lengths.LONG].isdisjoint(working):
+        if self._failed[Kind.UNDIVIDED] >= several and len(exceptions) <= 1 + bool(self._failed[Kind.SHORT]):
             if working != self._sizes:  # the code may divide the buffer by another number, such as a power of two
-                return f"  It works only with {Lengths.DIVIDED.value}, and {counts}. A remainder may explain both."
-            return f"  It works {counts}, but only with {Lengths.DIVIDED.value}."
+                return f"  It works only with {Kind.DIVIDED.value}, and {counts}. A remainder may explain both."
+            return f"  It works {counts}, but only with {Kind.DIVIDED.value}."
         return f"  It works {counts}" + (f", but not with {', nor with '.join(exceptions)}." if exceptions else ".")
 
     def _coverage(self) -> Iterator[str]:
+        yield from (remark for kind, remark in self._remarks.items() if kind != "streams")
         lengths = [case.length for case in self._passed]
+        calls = sum(case.calls for case in self._passed if case.seed is None)
         random_runs = sum(case.seed is not None for case in self._passed)
+        nodes = max(max(case.setting.nodes) for case in self._passed) + 1
         yield (
-            f"float32, {len(lengths) - random_runs} cases of {min(lengths)} to {max(lengths)} elements"
+            f"{' and '.join(dict.fromkeys(case.setting.dtype for case in self._passed))}, {calls} calls with "
+            f"{min(lengths)} to {max(lengths)} elements"
+            + (f", on up to {nodes} nodes" if nodes > 1 else "")
             + (f", and {random_runs} random orders of the messages" if random_runs else "")
         )
-        if self._why_not_long:
-            yield f"long buffers were not checked, because {self._why_not_long}"
-        if self._mentions_cupy:
-            yield "NumPy stood in for CuPy, so waits for the stream were not checked; sweep with --device cuda"
+        if "streams" in self._remarks:
+            yield self._remarks["streams"]
+
+
+def _arrays_of(setting: Setting) -> str:
+    return f"{ARRAYS[setting.on_gpu]} of {setting.dtype}"
 
 
 def _in_ranges(sizes: Sequence[int]) -> str:
@@ -237,11 +362,13 @@ def _in_ranges(sizes: Sequence[int]) -> str:
 
 def _fault_in(job: Job, case: Case, explains: bool = False) -> Fault | None:
     if case.seed is None:
-        return job.fault_for(random_terms(case.size, case.length), explains=explains)
-    job.world.randomize(case.seed)
-    return job.fault_for(*(random_terms(case.size, case.length, call) for call in range(2)), explains=explains)
+        job.world.luck = None
+        job.world.buffered_share = 0.0
+    else:
+        job.world.randomize(case.seed)
+    return job.fault_for(*case.terms(), explains=explains, scale=case.values.scale)
 
 
-def verify(name: str, sizes: Sequence[int], ranks_per_node: int | None) -> str:
+def verify(name: str, sizes: Sequence[int], ranks_per_node: int | None) -> Verdict:
     """See `Verification.run`."""
     return Verification(name, sizes, ranks_per_node).run()

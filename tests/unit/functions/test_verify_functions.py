@@ -177,6 +177,45 @@ WRONG = {
         "only if the messages arrive in another order",
         "its Recv from any rank at mine.py:8",
     ),
+    "total is never cleared": (
+        function(
+            "total = allreduce.__dict__.setdefault(buffer.size, 0 * buffer)",
+            "total += buffer",
+            "comm.Allreduce(total, buffer)",
+        ),
+        "this is call 2 in a row|only after earlier calls",
+        "not with .*repeated calls",
+    ),
+    "hundredth call": (
+        function(SUM, "allreduce.calls = getattr(allreduce, 'calls', 0) + 1", "buffer *= allreduce.calls != 700"),
+        "this is call \\d+ in a row",
+    ),
+    "medium": (function("if not 4096 <= buffer.nbytes < 1 << 18:", f"    {SUM}"), "but not with long buffers"),
+    "one length": (function("LIMIT = 1234", "if buffer.nbytes != 4 * LIMIT:", f"    {SUM}"), "with 1234 elements"),
+    "very long": (function("comm.Allreduce(MPI.IN_PLACE, buffer[: 3 << 20])"), r"buffer\[3145728:"),
+    "clipped": (function("np.clip(buffer, -1e4, 1e4, out=buffer)", SUM), "the buffers hold huge values"),
+    "flushed": (function("buffer[abs(buffer) < 1e-8] = 0", SUM), "the buffers hold tiny values"),
+    "skips zeros": (function("if buffer.any():", f"    {SUM}"), "the buffers hold mostly zeros"),
+    "one node": (
+        function("node = comm.Split_type(MPI.COMM_TYPE_SHARED)", "node.Allreduce(MPI.IN_PLACE, buffer)", "node.Free()"),
+        "the ranks are on the nodes 0, 0, 1",
+    ),
+    "one host name": (
+        function("import socket", "if len({*comm.allgather(socket.gethostname())}) == 1:", f"    {SUM}"),
+        "not with several nodes",
+    ),
+    "on GPUs": (
+        function("if isinstance(buffer, np.ndarray):", f"    {SUM}", "else:", "    comm.allreduce(buffer.get())"),
+        "the buffers are CuPy arrays",
+    ),
+    "on hosts": (
+        function("import cupy", "if isinstance(buffer, cupy.ndarray):", f"    {SUM}"),
+        "the buffers are NumPy arrays",
+    ),
+    "float64": (
+        function("if buffer.dtype == np.float64:", "    buffer *= comm.size", "else:", f"    {SUM}"),
+        "NumPy arrays of float64",
+    ),
     "kept scratch": (
         function("global room", "room = globals().get('room') or [np.empty_like(buffer)]", "room[0][:] = buffer", SUM),
         "only after earlier calls",
@@ -192,7 +231,8 @@ def test_a_fault_is_named_and_located(fault):
     for pattern in expected:
         assert re.search(pattern.replace("HERE", f"mine.py:{line}"), output)
     assert len(output.splitlines()) <= 12
-    for advice, causes in {"MPI buffers": "first", "in place": "copy", "the mean": "mean"}.items():
+    unchanged = "copy", "medium", "one length", "one host name", "on GPUs", "on hosts"
+    for advice, causes in {"MPI buffers": "first", "in place": unchanged, "the mean": "mean"}.items():
         assert advice not in output or fault.endswith(causes)
 
 
@@ -223,8 +263,70 @@ def test_numpy_stands_in_for_cupy():
 
 def test_the_ranks_of_a_node_share_a_communicator():
     text = function("comm.Split_type(MPI.COMM_TYPE_SHARED).Allreduce(MPI.IN_PLACE, buffer)")
-    verify(text, "4", 0)
+    verify(text, "4", 0, "--ranks-per-node", "4")
     assert "lacks ranks 2, 3" in verify(text, "4", 1, "--ranks-per-node", "2")
+
+
+@pytest.mark.parametrize(
+    ("lines", "place"),
+    [
+        ((SUM, "if comm.size > 100:", "    buffer[0] = 0"), 6),
+        (("if comm.size > 100:", "    return", SUM), 5),
+        (("try:", f"    {SUM}", "except MPI.Exception:", "    comm.Barrier()"), 7),
+        (
+            (
+                "def other(*_):",
+                "    comm.Barrier()",
+                "(other if comm.size > 100 else comm.Allreduce)(MPI.IN_PLACE, buffer)",
+            ),
+            5,
+        ),
+    ],
+)
+def test_a_branch_that_never_ran_is_named(lines, place):
+    first, second, *_ = verify(function(*lines), "2,3", 0).splitlines()
+    assert "verified in part for 2 sizes" in first
+    assert second.endswith(f"no call has reached the branch at mine.py:{place}")
+
+
+def test_branches_that_only_fail_or_log_are_not_named():
+    lines = (
+        "if comm.size == 1:",
+        "    return",
+        "if buffer.ndim != 1:",
+        "    raise ValueError",
+        "if not buffer.size:",
+        "    print()",
+    )
+    text = function(*lines, SUM) + "def main():\n    allreduce(MPI.COMM_WORLD, np.ones(3))"
+    assert "verified for 2 sizes" in verify(text, "2,3", 0)
+
+
+def test_a_leaked_communicator_is_named_unless_it_is_created_once():
+    assert "each call creates one at mine.py:4" in verify(
+        function("comm.Dup().Allreduce(MPI.IN_PLACE, buffer)"), "3", 0
+    )
+    once = function("if id(comm) not in vars(allreduce):", "    vars(allreduce)[id(comm)] = comm.Dup()", SUM)
+    assert "leak" not in verify(once, "3", 0)
+
+
+def test_a_function_for_one_kind_of_array_is_verified_for_that():
+    text = "import cupy\n" + function("host = buffer.get()", "comm.Allreduce(MPI.IN_PLACE, host)", "buffer.set(host)")
+    assert "NumPy arrays were not checked, because rank 0 raises" in verify(text, "3", 0)
+
+
+def test_only_the_supported_rank_counts_are_tried():
+    text = function("assert comm.size != 3", SUM).replace(
+        "def ", "from hpcdist.algorithms import supports\n@supports([2, 4])\ndef "
+    )
+    assert "verified for 2 sizes (2, 4; it supports no others of 2-4)" in verify(text, "2-4", 0)
+    assert "supports none" in verify(text, "3", 2)
+    assert "does not support 3 ranks" in cli_output(main, "show", "explicit:mine.py:allreduce", "-n", "3", code=2)
+
+
+def test_a_lossy_function_must_only_be_roughly_right():
+    assert "verified" in verify(function("buffer[:] = buffer.astype('e')", SUM) + "allreduce.lossy = True", "3", 0)
+    assert "lacks rank 1" in verify(function("buffer *= comm.rank != 1", SUM) + "allreduce.lossy = True")
 
 
 NO_VERDICT = {
@@ -232,7 +334,6 @@ NO_VERDICT = {
         function("try: MPI.Win.Create(buffer, comm=comm)", "except BaseException: pass"),
         "MPI.Win.Create at mine.py:4",
     ),
-    "topology": (function("comm.Create_cart([comm.size])"), "it uses Create_cart at mine.py:4"),
     "kernel": (function("import cupy", "cupy.RawKernel('', 'add')"), "cupy.RawKernel"),
     "hpcdist": (function("import hpcdist", "hpcdist.allreduce(comm, buffer)"), "is not simulated"),
     "thread": (
