@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import geometric_mean
+from typing import Any
 
 import click
 
@@ -16,6 +17,8 @@ from hpcdist.sweep.merge import REPORT, collect
 from hpcdist.sweep.record import UNDECIDED, Record, grouped, is_schedule, point, point_as_run, segment_name
 from hpcdist.tools.analyze import logs
 from hpcdist.tools.analyze.logs import comparison
+from hpcdist.tools.analyze.logs.curve import Curve
+from hpcdist.tools.analyze.logs.sweeps import blames, failures_of
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
@@ -35,13 +38,15 @@ def compare(before: Path, after: Path) -> None:
     Between two files of `hpcdist sweep --json`, a measurement counts as faster or slower if the medians differ by more
     than 5 % and by more than the noise of both sweeps. The noise is the ratio of the median to the fastest sample, or
     the run-to-run spread of a sweep with --repeat. A larger difference within the noise is undecided. In logs, the
-    times must differ by more than 10 %. The exit code is 1 if any measurement is slower, or if the later sweep has
-    wrong results.
+    times must differ by more than 10 %, in place or out of place. The slowest of several cycles or runs may take 50 %
+    longer. The exit code is 1 if any measurement is slower, or if AFTER has wrong results, failed or did not finish.
     """
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))
-    old_heads, old, _ = collect((before,))
-    new_heads, new, _ = collect((after,))
+    old_heads, old, old_owners = collect((before,))
+    new_heads, new, new_owners = collect((after,))
+    _print_problems(before, _sweep_problems(old_heads, old, old_owners))
+    has_failed = _print_problems(after, _sweep_problems(new_heads, new, new_owners))
     names_no_path = all(head.get("config", {}).get("path") == [AUTO] for head in (*old_heads, *new_heads))
     pairs = _pairs(old, new, names_no_path)
     if not pairs:
@@ -49,15 +54,37 @@ def compare(before: Path, after: Path) -> None:
             f"{before} and {after} have no case in common; compare sweeps with the same ranks, algorithms, sizes "
             "and dtypes"
         )
-    for line in text(pairs):
+    failures = [failure for owner in set(new_owners) for failure in failures_of(new_heads[owner])]
+    wrong = {_name(record) for record in new if record.wrong or blames(failures, record.algorithm)}
+    for line in text([pair for pair in pairs if _name(pair[1]) not in wrong]):
         click.echo(printable(line))
-    for path, records in ((before, old), (after, new)):
-        if wrong := sorted({_name(record) for record in records if record.wrong}):
-            click.echo(printable(f"warning: {path} has WRONG results of {', '.join(wrong)}"))
     alone = len(old) + len(new) - 2 * len(pairs)
     if alone:
         click.echo(f"{alone} cases appear in only one of the two sweeps")
-    sys.exit(int(any(record.wrong for record in new) or any(verdict(*pair) == "slower" for pair in pairs)))
+    sys.exit(int(has_failed or any(verdict(*pair) == "slower" for pair in pairs)))
+
+
+def _print_problems(path: Path, problems: Iterable[str]) -> bool:
+    """Print what is wrong with the runs in a file, and return whether anything is."""
+    distinct = dict.fromkeys(problems)
+    for problem in distinct:
+        click.echo(printable(f"{path}: {problem}"))
+    return bool(distinct)
+
+
+def _sweep_problems(heads: Sequence[dict[str, Any]], records: Sequence[Record], owners: Sequence[int]) -> Iterator[str]:
+    if wrong := sorted({_name(record) for record in records if record.wrong}):
+        yield f"WRONG results of {', '.join(wrong)}"
+    for owner in sorted({*owners, len(heads) - 1}):  # the other sweeps of a merged file were measured again
+        yield from failures_of(heads[owner])
+
+
+def _is_cut_off(pairs: Sequence[comparison.Pair]) -> bool:
+    return any(old.tool == new.tool and old.end and not new.end for old, new, _ in pairs)
+
+
+def _log_problems(curves: Iterable[Curve]) -> Iterator[str]:
+    return (f"{curve.title}: {problem}" for curve in curves for problem in curve.problems)
 
 
 def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = False) -> list[tuple[Record, Record]]:
@@ -82,14 +109,23 @@ def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = F
 
 def _compare_logs(before: Path, after: Path) -> int:
     """Print the differences between two benchmark logs, and return the exit code."""
-    if not (pairs := comparison.changes(logs.read(before), logs.read(after), lambda note: click.echo(printable(note)))):
+    old, new = logs.read(before), logs.read(after)
+    pairs, alone = comparison.paired(old, new)
+    problems = [*_log_problems(new)]
+    if alone and not problems and _is_cut_off(pairs):
+        problems.append("the log lacks measurements and the benchmark's last line; the run hung or was killed")
+    _print_problems(before, _log_problems(old))
+    has_failed = _print_problems(after, problems)
+    if not pairs:
         raise click.ClickException(
             f"{before} and {after} have no case in common; compare logs with the same collective, ranks and sizes"
         )
-    for curve, changes in pairs:
-        for line in comparison.text(curve, changes):
+    if alone:
+        click.echo(f"{alone} cases appear in only one of the two logs")
+    for _, curve, changes in pairs:
+        for line in () if curve.wrong else comparison.text(curve, changes):
             click.echo(printable(line))
-    return int(any(change.verdict == "slower" for _, changes in pairs for change in changes))
+    return int(has_failed or any(change.verdict == "slower" for pair in pairs for change in pair.changes))
 
 
 def text(pairs: Sequence[tuple[Record, Record]]) -> Iterator[str]:
@@ -122,6 +158,8 @@ def ratio(old: Record, new: Record) -> float:
 
 def verdict(old: Record, new: Record) -> str:
     """Return whether `new` is "faster" or "slower" than `old`, "even", or "undecided" because of the noise."""
+    if new.range[1] > comparison.UNSTEADY * old.scatter * old.time_us_p50:  # new noise excuses only so much
+        return "slower"
     noise = max(old.scatter, new.scatter)
     change = ratio(old, new)
     if 1 / (1 + LEAST) <= change <= 1 + LEAST:

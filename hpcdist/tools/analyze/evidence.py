@@ -84,12 +84,6 @@ def rules_out(curve: Curve, fault: Fault) -> bool:
     return fault.kind in contradictions and all(map(contradictions[fault.kind], hosts))
 
 
-def uses_all_nics(curve: Curve, machine: Machine) -> bool:
-    """Return whether the log shows that every host uses all of its NICs, with GPUDirect RDMA."""
-    hosts = _all_hosts(curve)
-    return bool(hosts) and all(len(host.direct) >= _separate_nics(machine) for host in hosts)
-
-
 def on_infiniband(curve: Curve) -> bool:
     """Return whether the log shows that the network is InfiniBand, and not RoCE, EFA or another."""
     return {host.provider for host in curve.debug.hosts.values()} - {""} == {"ib"}

@@ -7,21 +7,21 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from hpcdist.simulate.libraries import EXPECTED_ERROR, MPI, NCCL
 from hpcdist.sweep.record import figure_paths
 from hpcdist.tools.analyze.verdict import Analysis
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
-ROW = "{:>10}  {:>11}  {:>12}  {:>13}  {:>15}  {:>6}  {}"
-HEADINGS = ("size", "time (us)", "busbw (GB/s)", "expected (us)", "expected (GB/s)", "ratio", "expected algorithm")
+ROW = "{:>10}  {:>11}  {:>12}  {:>13}  {:>15}  {:>6}  {:>5}  {}"
+HEADINGS = ("size", "time (us)", "busbw (GB/s)", "expected (us)", "expected (GB/s)", "ratio", "limit", "algorithm")
+ERROR = "up to the ratio under 'limit', which allows for the latency that the smallest sizes show"
 
 
 def figures(found: Analysis) -> dict[str, Any]:
     """Return the analysis of one table as a JSON-serialisable dictionary. What is unknown is None."""
     curve, machine = found.curve, found.machine
     points = []
-    for point, expected in zip_longest(curve.points, found.expected):
+    for point, expected, limit in zip_longest(curve.points, found.expected, found.limits):
         nbytes, seconds = curve.nbytes(point), expected.seconds if expected else None
         points.append(
             {
@@ -30,6 +30,7 @@ def figures(found: Analysis) -> dict[str, Any]:
                 "busbw": curve.busbw(nbytes, point.seconds),
                 "expected_s": seconds,
                 "expected_busbw": curve.busbw(nbytes, seconds) if seconds else None,
+                "limit_s": limit,
                 "algorithm": expected.name if expected else None,
             }
         )
@@ -45,7 +46,7 @@ def figures(found: Analysis) -> dict[str, Any]:
         "causes": found.causes,
         "causes_in_the_log": found.causes[: found.evident],
         "notes": [*curve.notes, *found.remarks],
-        "expected_error": EXPECTED_ERROR[NCCL if curve.nccl else MPI] if machine else None,
+        "expected_error": ERROR if machine else None,
         "points": points,
     }
 
@@ -75,9 +76,11 @@ def _cells(point: dict[str, Any]) -> tuple[str, ...]:
     def number(name: str, scale: float = 1.0) -> str:
         return "-" if point[name] is None else digits(point[name] * scale)
 
-    ratio = f"{point['time_s'] / point['expected_s']:.2f}" if point["expected_s"] else "-"
+    ratios = (
+        f"{point[name] / point['expected_s']:.2f}" if point["expected_s"] else "-" for name in ("time_s", "limit_s")
+    )
     measured = format_bytes(point["nbytes"]), number("time_s", 1e6), number("busbw")
-    return *measured, number("expected_s", 1e6), number("expected_busbw"), ratio, point["algorithm"] or ""
+    return *measured, number("expected_s", 1e6), number("expected_busbw"), *ratios, point["algorithm"] or ""
 
 
 def draw(found: Sequence[Analysis], path: Path) -> None:

@@ -24,7 +24,8 @@ from hpcdist.tools.analyze.causes import (
     other_causes,
     over_sockets,
 )
-from hpcdist.tools.analyze.logs.curve import SWEEP, Curve
+from hpcdist.tools.analyze.limits import STEADY, limits
+from hpcdist.tools.analyze.logs.curve import BUCKETS, SWEEP, Curve
 from hpcdist.tools.analyze.machine import Given, Machine, NoModelError, UndecidedError, machine_of, other_layouts
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
@@ -35,28 +36,30 @@ BANDWIDTH_BOUND, LATENCY_BOUND = 0.3, 0.1  # share of the transfer in the expect
 LINK_BOUND = 0.5  # share of the links in the expected transfer time, from which the processor matters little
 SLOW_LATENCY = 5.0  # healthy machines of one kind differ by up to this factor in latency
 SLOW_NETWORK = 10.0  # the same for NCCL on an unknown network: a hop on EFA takes about ten times InfiniBand's time
+USUAL_LATENCY = 0.6  # the share of those two factors up to which a latency is normal
 SAME_RATE = 1.15  # a table has the rate of another algorithm or design if their times are within this factor
 UNMEASURED = ("gb300", "h20")  # presets on whose networks a healthy machine may be much faster than the model
 MOST_WARNINGS = 2
 NOTABLE_LATENCY = 1.5
 CLIFF = 4.0  # a size is an outlier if a larger one is this many times faster
+STEP, STEP_BYTES = 1.5, 16 << 10  # a smaller factor that leaves no verdict, from this size up
 MOST_WITNESSES = 16  # tables that are simulated with each fault
-BUCKETS = 16 << 20  # bytes, from which healthy machines stay within 1.5 of the model
 SLOW_SIZE = 1.8  # times the tolerance; smaller sizes than the largest are predicted less well
 UNSTEADY = 2.0  # the factor between two times of one size that is not noise
+_SETTLE = "repeat the test on idle hosts, or use `hpcdist compare` with the log of a healthy run"
 _DISTURBED = (
     "other traffic, a flapping link or a throttled GPU; repeat the test on idle hosts, and watch their counters"
 )
 
 
 class Tolerance(NamedTuple):
-    """The factors by which a healthy machine may exceed the expected transfer time and the expected latency."""
+    """The factors over the expected transfer time and the expected latency from which a machine is not normal."""
 
     transfer: float
     latency: float
 
     def limit(self, expected: Prediction) -> float:
-        """Return the longest normal time in seconds."""
+        """Return the longest time in seconds that may be normal."""
         return self.transfer * expected.transfer + self.latency * (expected.seconds - expected.transfer)
 
 
@@ -77,6 +80,7 @@ class Analysis:
         remarks: Observations that do not change the verdict.
         machine: The machine, if it is known.
         expected: The prediction for each point, if the machine is known.
+        limits: The longest normal time of each point in seconds, if the machine is known.
         faults: The simulated faults that explain the times.
     """
 
@@ -87,6 +91,7 @@ class Analysis:
     remarks: list[str] = field(default_factory=list)
     machine: Machine | None = None
     expected: list[Prediction] = field(default_factory=list)
+    limits: list[float] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
     evident: int = 0
 
@@ -119,8 +124,6 @@ def judge(curve: Curve, given: Given) -> Analysis:
         _against_nccl(found)
     if difference := evidence.difference(curve):
         found.fail(difference)
-    if curve.failed_check:
-        found.fail(f"the benchmark's own check of the bandwidth has failed, {curve.failed_check}")
     logged = evidence.logged_causes(curve, found.machine)
     if found.verdict == NOT_NORMAL:
         found.causes = logged + found.causes
@@ -138,10 +141,7 @@ def judge(curve: Curve, given: Given) -> Analysis:
 def _correctness(found: Analysis) -> None:
     """Report wrong results and a run that did not finish, ahead of any finding on its times."""
     curve = found.curve
-    findings = [f"the benchmark reports {curve.wrong} wrong results"] * bool(curve.wrong)
-    findings += [f"the run failed, {each}" for each in curve.failures[:2]]
-    findings += filter(None, [curve.unfinished])
-    if not findings:
+    if not (findings := curve.problems):
         return
     slow = [*found.findings] if found.verdict == NOT_NORMAL else []
     found.fail(findings[0])
@@ -149,7 +149,7 @@ def _correctness(found: Analysis) -> None:
     if curve.wrong:
         found.causes.insert(0, "data is corrupted; test each host on its own")
         found.evident += 1
-    elif not curve.failures:
+    elif curve.unfinished and not curve.failures:
         found.causes.insert(found.evident, "the run hung or was killed, or the log is cut off")
 
 
@@ -176,9 +176,29 @@ def _times(found: Analysis, given: Given) -> None:
     if found.verdict == NORMAL:
         _smaller_sizes(found, machine, tolerance)
     _repetitions(found, tolerance)
-    if not guessed_processor:
-        _latency(found, machine)
+    latency = 1.0 if guessed_processor else _latency(found, machine)
+    found.limits = limits(curve, found.expected, machine.uses_network, latency)
+    if found.verdict == NORMAL:
+        _beyond_limits(found)
     _outliers(found)
+
+
+def _beyond_limits(found: Analysis) -> None:
+    """Withhold the verdict if a time exceeds its limit, but does not prove a fault."""
+    curve = found.curve
+    slow = [
+        (seconds / limit, seconds / expected.seconds, format_bytes(curve.nbytes(point)), how)
+        for point, expected, limit in zip(curve.points, found.expected, found.limits, strict=True)
+        for how, seconds in curve.times(point).items()
+        if seconds > limit and (not how or curve.nbytes(point) >= STEADY)
+    ]
+    if slow:
+        sizes = ", ".join(dict.fromkeys(size for _, _, size, _ in slow))
+        _, ratio, size, how = max(slow, key=lambda each: each[0])
+        found.doubt(
+            f"the time is above the limit at {sizes}; {size}{how} takes {ratio:.2f} times as long as expected. That "
+            f"may be a fault or an error of the model; {_SETTLE}"
+        )
 
 
 def _links_decide(found: Analysis, machine: Machine, tolerance: Tolerance) -> bool:
@@ -234,9 +254,8 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
     pairs = list(zip(curve.points, found.expected, strict=True))[-LARGEST:]
     point, expected = pairs[-1]
     nbytes, size = curve.nbytes(point), format_bytes(curve.nbytes(point))
-    too_small = f"the sizes end at {size}, which is too small to show the bandwidth; measure larger ones"
     if not (large := [pair for pair in pairs if pair[1].transfer >= BANDWIDTH_BOUND * pair[1].seconds]):
-        found.doubt(too_small)
+        found.doubt(f"the sizes end at {size}, which is too small to show the bandwidth; measure larger ones")
         return
     rates = [digits(curve.busbw(nbytes, seconds) or 0.0) for seconds in (point.seconds, expected.seconds)]
     share = expected.seconds / point.seconds
@@ -251,14 +270,12 @@ def _bandwidth(found: Analysis, machine: Machine, given: Given, tolerance: Toler
             found.doubt(
                 f"only {size} is that slow; repeat the test with larger sizes, to tell a limit from a disturbance"
             )
-        elif curve.nccl and point.seconds > expected.seconds + expected.transfer:
-            found.doubt(too_small)  # a high latency and half of the bandwidth explain this time equally well
         elif machine.preset in UNMEASURED and machine.uses_network:
             found.doubt(f"the network of {machine.preset} has only nominal rates; compare with a healthy machine's log")
         elif expected.limit == nccl.PEER_CHANNELS:
             found.remarks.append("NCCL gives one peer too few channels to fill a NIC; test the NICs with all_gather")
         elif point.seconds * tolerance.transfer < expected.seconds:
-            found.remarks.append("this is much faster than expected; check that the machine is described correctly")
+            found.doubt("this is much faster than expected; check that the machine is described correctly")
         elif expected.name.startswith("NVLS") and point.seconds > 1.2 * expected.seconds:
             found.remarks.append("this is the rate without NVLink SHARP; check NCCL_NVLS_ENABLE if you expect it")
         return
@@ -334,13 +351,10 @@ def _is_ring(found: Analysis, machine: Machine) -> bool:
     possible = curve.collective == "allreduce" and machine.uses_network and nccl.RING in machine.forced.algorithms
     if not (possible and _has_rate_of(curve, ring)):
         return False
-    if not machine.topology.sharp and evidence.uses_all_nics(curve, machine):
-        found.remarks.append("this is the full rate of a ring over all NICs in the log; NCCL_ALGO=Tree may be faster")
-    else:
-        found.doubt(
-            "this is the rate of a healthy ring, but also of a tree over slower or fewer NICs; give --algorithm ring "
-            "if the run set NCCL_ALGO=Ring, or repeat it with that setting"
-        )
+    found.doubt(
+        "this is the rate of a healthy ring, but also of a tree over slower or fewer NICs; give --algorithm ring "
+        "if the run set NCCL_ALGO=Ring, or repeat it with that setting"
+    )
     return True
 
 
@@ -358,44 +372,58 @@ def _is_small_board(found: Analysis, machine: Machine, given: Given) -> bool:
     return True
 
 
-def _latency(found: Analysis, machine: Machine) -> None:
+def _latency(found: Analysis, machine: Machine) -> float:
+    """Judge the sizes whose time is latency, and return their ratio to the expected time; 1 if there are none."""
     pairs = zip(found.curve.points, found.expected, strict=True)
     small = [(point.seconds, each.seconds) for point, each in pairs if each.transfer <= LATENCY_BOUND * each.seconds]
     if not small or not all(expected for _, expected in small):
-        return
+        return 1.0
     ratio, seconds = median(one / other for one, other in small), median(one for one, _ in small)
     summary = f"small sizes take {digits(seconds * 1e6)} us, {ratio:.1f} times as long as expected"
     any_network = found.curve.nccl and machine.uses_network and not evidence.on_infiniband(found.curve)
+    most = SLOW_NETWORK if any_network else SLOW_LATENCY
     if found.curve.nccl and found.curve.tool == SWEEP:
         if ratio > NOTABLE_LATENCY:
             found.remarks.append(f"{summary}, but a sweep also times the Python call and the wait for the GPU")
-    elif ratio > (SLOW_NETWORK if any_network else SLOW_LATENCY):
+    elif ratio > most:
         found.fail(summary, "ranks share cores or are not bound to them")
         if machine.uses_network and all(fault.kind != SOCKETS for fault in found.faults):
             sockets = over_sockets(found.curve, machine.topology)._replace(matches=False)
             if not _is_ruled_out(found.curve, machine, sockets):
                 found.faults.append(sockets)
                 found.causes.append(str(sockets))
+    elif ratio > USUAL_LATENCY * most and found.verdict == NORMAL:
+        found.doubt(f"{summary}; {_SETTLE}")
     elif ratio > NOTABLE_LATENCY:
         usual = "on networks such as EFA and RoCE" if machine.uses_network else "if one thread drives several GPUs"
         found.remarks.append(summary + f", which is usual {usual}" * found.curve.nccl)
+    return ratio
 
 
 def _outliers(found: Analysis) -> None:
     """Report the size that is slowest compared with a larger one."""
-    points = found.curve.points
-    worst, faster = 1.0, points[-1]
-    for point in reversed(points):
-        if point.seconds / faster.seconds > worst:
-            worst, pair = point.seconds / faster.seconds, (point, faster)
-        faster = min(faster, point, key=lambda each: each.seconds)
+    curve = found.curve
+    worst, small, large = _steepest_drop(curve, 0)
     if worst > CLIFF:
-        small, large = (format_bytes(found.curve.nbytes(each)) for each in pair)
         found.fail(
             f"{small} takes {worst:.0f} times as long as {large}",
             "the library chooses a poor algorithm or protocol at that size, or the run was disturbed; repeat it, and "
             "tune the library if it persists",
         )
+    worst, small, large = _steepest_drop(curve, STEP_BYTES)
+    if worst > STEP and found.verdict == NORMAL:
+        found.doubt(f"{small} takes {worst:.1f} times as long as {large}; {_SETTLE}")
+
+
+def _steepest_drop(curve: Curve, least: int) -> tuple[float, str, str]:
+    """Return the highest ratio of the time at `least` bytes or more to that at a larger size, and both sizes."""
+    faster = curve.points[-1]
+    worst, pair = 1.0, (faster, faster)
+    for point in reversed(curve.points):
+        if curve.nbytes(point) >= least and point.seconds / faster.seconds > worst:
+            worst, pair = point.seconds / faster.seconds, (point, faster)
+        faster = min(faster, point, key=lambda each: each.seconds)
+    return worst, format_bytes(curve.nbytes(pair[0])), format_bytes(curve.nbytes(pair[1]))
 
 
 def cross_checked(found: Sequence[Analysis]) -> list[Analysis]:

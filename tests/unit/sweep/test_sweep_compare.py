@@ -83,3 +83,9 @@ def test_unmatched_cases_are_counted_and_no_common_case_is_an_error(tmp_path):
     assert "have no case in common" in done.output
     CliRunner().invoke(main, ["merge", str(a), str(b), "--json", str(c)])
     assert "2 cases appear in only one of the two sweeps" in compare(a, c).output
+
+
+def test_new_noise_does_not_excuse_a_much_longer_time():
+    assert verdict(scattered(10, 10), scattered(30, 10)) == "slower"
+    assert verdict(scattered(10, 10), Record.of_runs([scattered(us, us) for us in (10, 10, 30)])) == "slower"
+    assert verdict(scattered(30, 10), scattered(40, 10)) == "undecided"

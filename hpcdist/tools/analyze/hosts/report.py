@@ -32,12 +32,14 @@ class Comparison:
     diagnosis: Diagnosis
     notes: Sequence[str] = ()
     skipped: Sequence[str] = ()
+    doubts: Sequence[str] = ()  # bad times and runs in saved logs that show no fault
 
     @property
     def exit_code(self) -> int:
         """1 if there is a fault, 2 if something is undecided or was skipped, and otherwise 0."""
         diagnosis = self.diagnosis
-        return 1 if diagnosis.faults else 2 if diagnosis.undecided or diagnosis.unconfirmed or self.skipped else 0
+        is_open = diagnosis.undecided or diagnosis.unconfirmed or self.skipped or self.doubts
+        return 1 if diagnosis.faults else 2 if is_open else 0
 
     def text(self, heat_map: bool = False) -> str:
         """Return the report. Its last line is the option for sbatch."""
@@ -58,6 +60,7 @@ class Comparison:
             "tests": [*map(asdict, self.results)],
             "notes": list(self.notes),
             "skipped": list(self.skipped),
+            "doubts": list(self.doubts),
         }
 
     def _summary(self) -> Iterator[str]:
@@ -77,7 +80,8 @@ class Comparison:
         yield from _first([f"UNDECIDED: {_name(each)} was bad in one round" for each in diagnosis.unconfirmed], "parts")
         if diagnosis.undecided:
             yield f"UNDECIDED: {compress(diagnosis.undecided)}: no good test, and too few with healthy hosts"
-        if diagnosis.cleared and not (diagnosis.faults or diagnosis.undecided or diagnosis.unconfirmed):
+        yield from _first([f"UNDECIDED: {doubt}" for doubt in self.doubts], "tests")
+        if diagnosis.cleared and not (diagnosis.faults or diagnosis.undecided or diagnosis.unconfirmed or self.doubts):
             yield f"No host, link or rack is below {SLOWER:.0%} of the others. A fault that all share would not show."
         explained = {test for fault in (*diagnosis.faults, *diagnosis.unconfirmed) for test in fault.tests}
         others = [test for test in self.results if test.is_bad and test not in explained]

@@ -9,7 +9,7 @@ from statistics import median
 
 from hpcdist.sweep.deviation import SLOWER
 from hpcdist.sweep.record import grouped
-from hpcdist.tools.analyze.logs.curve import Curve
+from hpcdist.tools.analyze.logs.curve import BUCKETS, Curve
 from hpcdist.util.sizes import format_bytes
 
 WRONG, HUNG, FAILED = "wrong", "hung", "failed"
@@ -103,6 +103,23 @@ def compared(runs: Sequence[Run]) -> tuple[list[Result], list[Baseline]]:
     return [*_results(runs, shares)], baselines
 
 
+def slow_times(runs: Sequence[Run]) -> Iterator[tuple[Run, str]]:
+    """Yield each slow time, also those that `compared` omits: of smaller sizes, in place and of single cycles."""
+    timed = [
+        ((kind(curve), curve.nbytes(point), how), run, 1 / seconds)
+        for run in runs
+        for curve in run.curves
+        for point in curve.points
+        for how, seconds in curve.times(point).items()
+        if curve.nbytes(point) >= BUCKETS or point == curve.points[-1]
+    ]
+    for (_, nbytes, how), same in grouped(timed, lambda each: each[0]).items():
+        healthy = healthy_rate([(run.hosts, rate) for _, run, rate in same])
+        for _, run, rate in same:
+            if rate < SLOWER * healthy:
+                yield run, f"{rate / healthy:.0%} of the healthy rate at {format_bytes(nbytes)}{how}"
+
+
 def healthy_rate(rates: Sequence[tuple[Sequence[str], float]]) -> float:
     """Return the typical rate of the tests that are not slow, given the (hosts, rate) of all tests.
 
@@ -123,7 +140,7 @@ def _common_size(curves: Sequence[Curve]) -> int:
 
 
 def _problem(curve: Curve) -> str:
-    return WRONG if curve.wrong else FAILED if curve.failed else ""
+    return WRONG if curve.wrong else FAILED if curve.problems else ""
 
 
 def _results(runs: Sequence[Run], shares: dict[int, float]) -> Iterator[Result]:

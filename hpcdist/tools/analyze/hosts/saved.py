@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hpcdist.sweep.record import grouped
 from hpcdist.tools.analyze.hosts.diagnosis import diagnose
 from hpcdist.tools.analyze.hosts.report import Comparison
-from hpcdist.tools.analyze.hosts.results import compared, kind, runs_of
+from hpcdist.tools.analyze.hosts.results import compared, kind, runs_of, slow_times
 from hpcdist.tools.analyze.logs.curve import Curve
 from hpcdist.util.hostlist import is_name, natural
 
@@ -35,7 +35,11 @@ def compare(tables: Sequence[Table], unread: Sequence[str] = ()) -> Comparison:
     skipped = [*unread, *(f"{source}: not all hosts are named" for source, curve in sourced if not _names_hosts(curve))]
     skipped += [f"{run.source}: no other hosts ran this test at its sizes" for run in runs if run.source not in used]
     hosts = sorted({host for result in results for host in result.hosts}, key=natural)
-    return Comparison(results, baselines, diagnose(hosts, results), skipped=skipped)
+    diagnosis = diagnose(hosts, results)
+    bad = {run.source: what for run, what in slow_times(runs)}
+    bad |= {result.source: result.problem for result in results if result.problem}
+    doubts = [] if diagnosis.faults else [f"{source}: {what}; repeat this test" for source, what in bad.items()]
+    return Comparison(results, baselines, diagnosis, skipped=skipped, doubts=doubts)
 
 
 def _names_hosts(curve: Curve) -> bool:

@@ -14,6 +14,8 @@ NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
 MAX_BYTES = 1 << 50
 LONGEST_QUOTATION = 200  # characters
 NO_ROWS = "the run printed its header and no measurement"
+BUCKETS = 16 << 20  # bytes, from which sizes are those of gradient buckets, and their times are steady
+IN_PLACE, IN_CYCLE = " in place", " in its slowest cycle"
 # Times that (p - 1) / p of the buffer crosses a link. For the other patterns, the whole buffer crosses it once.
 _PASSES = {"allreduce": 2, "reduce_scatter": 1, "allgather": 1, "alltoall": 1, "gather": 1, "scatter": 1}
 
@@ -69,6 +71,7 @@ class Curve:
         debug: What NCCL has reported.
         cycles: All times of each size that was measured repeatedly, in their order. `points` has their median.
         in_place: The median time of each size in place, if the log has that too.
+        slowest: The longest time of each repeated size, in place or not. The first cycle is left out as a warm-up.
         failed_check: The line in which the benchmark reports a bandwidth below the minimum that it was given.
         baseline: For a sweep on GPUs, NCCL's table of the same job.
         sweep_in_place: Those of a sweep's measurements that ran in place, on any data path.
@@ -98,6 +101,7 @@ class Curve:
     debug: DebugOutput = field(default_factory=DebugOutput)
     cycles: dict[int, list[float]] = field(default_factory=dict)
     in_place: dict[int, float] = field(default_factory=dict)
+    slowest: dict[int, float] = field(default_factory=dict)
     failed_check: str = ""
     baseline: Curve | None = None
     sweep_in_place: list[Point] = field(default_factory=list)
@@ -106,6 +110,19 @@ class Curve:
     def failed(self) -> bool:
         """Whether the run reported an error or stopped early. Wrong results are counted in `wrong`."""
         return bool(self.failures or self.unfinished)
+
+    @property
+    def problems(self) -> list[str]:
+        """What is wrong with the run, whatever its times are."""
+        wrong = [f"the benchmark reports {self.wrong} wrong results"] if self.wrong else []
+        failures = [f"the run failed, {each}" for each in self.failures[:2]]
+        check = self.failed_check and f"the benchmark's own check of the bandwidth has failed, {self.failed_check}"
+        return [*filter(None, (*wrong, *failures, self.unfinished, check))]
+
+    def times(self, point: Point) -> dict[str, float]:
+        """Return all times of a size: that of `point` under "", and any under `IN_PLACE` and `IN_CYCLE`."""
+        times = {"": point.seconds, IN_PLACE: self.in_place.get(point.size), IN_CYCLE: self.slowest.get(point.size)}
+        return {how: seconds for how, seconds in times.items() if seconds}
 
     def nbytes(self, point: Point) -> int:
         """Return the size of the whole buffer on one rank, as nccl-tests and `hpcdist simulate` count it."""

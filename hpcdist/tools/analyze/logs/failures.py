@@ -15,6 +15,7 @@ _FAILURE = re.compile(
     | NCCL\ WARN\ .*(?:Got\ completion\ .*(?:error|status)|(?:Cuda|HIP)\ failure)
     | srun:\ error:\ .*(?:\ tasks?\ \d|Node\ failure|launch\ failed|Unable\ to)  # Slurm
     | \*\*\*\ (?:STEP|JOB)\ .*\ CANCELLED | \boom[-_]kill\ event
+    | ^\#\ (?:FAILED:|interrupted:\ only)                                        # hpcdist sweep
     | PBS:\ job\ killed
     | (?:mpirun|mpiexec|prterun)\ (?:noticed|detected|has\ exited|was\ unable)   # Open MPI
     | Primary\ job\ +terminated\ normally | MPI_ABORT\ was\ invoked | An\ error\ occurred\ in\ MPI_
@@ -24,6 +25,7 @@ _FAILURE = re.compile(
     | Segmentation\ fault | Bus\ error | \(core\ dumped\)""",
     re.VERBOSE,
 )
+_WRONG_FUNCTION = re.compile(r"# warning: (\S+) is (?:unsafe|wrong for) ")  # a sweep's checks after its tables
 
 
 def with_failures(curves: Sequence[Curve], lines: Iterable[Line]) -> list[Curve]:
@@ -36,6 +38,9 @@ def with_failures(curves: Sequence[Curve], lines: Iterable[Line]) -> list[Curve]
     starts = sorted(runs)
     gaps: dict[int, Curve] = {}
     for number, text in lines:
+        if function := _WRONG_FUNCTION.match(text):
+            for curve in curves:
+                curve.wrong += curve.line < number and curve.variant.rpartition(",")[0] == function[1]
         if not _FAILURE.search(text):
             continue
         at = bisect_right(starts, number)

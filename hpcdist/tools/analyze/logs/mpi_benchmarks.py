@@ -78,10 +78,10 @@ def read_imb(lines: Iterable[Line]) -> Iterator[Curve]:
     """Yield the tables of IMB, one per benchmark and number of processes, with the mean time over the ranks."""
     curves: list[Curve] = []
     columns: list[str] = []
-    year = 2019
+    year, started = 2019, 0
     for number, text in lines:
         if version := _IMB_VERSION.search(text):
-            year = int(version[1])
+            year, started = int(version[1]), number
         elif title := _IMB_TITLE.search(text):
             name = title[1].lower().removeprefix("multi-").removesuffix("_block")
             per_rank = name in _PER_RANK or (name == "reduce_scatter" and year >= 2019)
@@ -89,6 +89,10 @@ def read_imb(lines: Iterable[Line]) -> Iterator[Curve]:
             columns = []
         elif not curves:
             continue
+        elif "All processes entering MPI_Finalize" in text:
+            for curve in curves:
+                if curve.points and curve.line > started:
+                    curve.end = number
         elif groups := _IMB_GROUPS.search(text):
             curves[-1].groups, curves[-1].ranks = int(groups[1]), int(groups[2])
         elif ranks := _IMB_RANKS.search(text):

@@ -219,6 +219,11 @@ def _curves(run: _Run) -> Iterator[Curve]:
             curve.in_place = {
                 size: 1e-6 * median(float(row.halves[-1].time) for row in each) for size, each in sizes.items()
             }
+            curve.slowest = {
+                size: 1e-6 * max(float(half.time) for row in each[1:] for half in row.halves)
+                for size, each in sizes.items()
+                if len(each) > 1
+            }
             _complete(curve, run, max(moved, key=lambda row: row.size))
         curve.wrong = _wrong_values(run, rows, curve.collective)
         yield curve

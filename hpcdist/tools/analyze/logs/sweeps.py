@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from hpcdist.device.paths import HOST
 from hpcdist.sweep.collectives import COLLECTIVES, IN_PLACE, OF_NCCL, OUT_OF_PLACE
-from hpcdist.sweep.reader import from_json
+from hpcdist.sweep.headers import check_header
+from hpcdist.sweep.reader import INVALID_FILE, from_json
 from hpcdist.sweep.record import grouped, is_schedule
 from hpcdist.sweep.report import NCCL_TYPES, PROGRAM, WIDE
 from hpcdist.tools.analyze.logs.curve import NO_ROWS, NUMBER, SWEEP, Curve, Line, Point
@@ -21,6 +24,7 @@ FASTEST = "fastest hpcdist algorithm"
 _JOB = re.compile(r"(\d{1,9}) ranks on ([^(]*)")
 _GPU = re.compile(r"#\s+rank \d+ on \S+: (.+) at \S+")
 _SHARED_CORES = {"cores": "there are more ranks than cores"}
+_NEEDS_ALL_RANKS = "use only the communicator"  # a study skips such a function, although it is correct
 _COLUMNS = [name for name, _, _ in WIDE]
 _BY_TITLE = {what.words: name for name, what in COLLECTIVES.items()}
 _DTYPES = {printed: name for name, printed in NCCL_TYPES.items()}
@@ -29,6 +33,8 @@ _DTYPES = {printed: name for name, printed in NCCL_TYPES.items()}
 def read_results(document: Any, path: Path) -> Iterator[Curve]:
     """Yield one curve per algorithm and dtype in the parsed JSON of `hpcdist sweep` or `hpcdist merge`."""
     head, records = from_json(document, path)
+    check_header(head, len(records), f"{path}: {INVALID_FILE}")
+    failures = failures_of(head)
     machine = head["machine"] if isinstance(head.get("machine"), dict) else {}
     devices = machine.get("devices")
     gpus = devices["names"] if isinstance(devices, dict) and isinstance(devices.get("names"), dict) else ()
@@ -38,7 +44,7 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
         points = [Point(record.nbytes, record.time_us_p50 * 1e-6) for record in found]
         curve = Curve(SWEEP, 1, collective, _variant(algorithm, dtype), points, ranks=ranks, hosts=nodes)
         curve.ranks_per_host, curve.device = -(-ranks // nodes), "" if memory == HOST else "GPU"
-        curve.wrong = sum(bool(record.wrong) for record in found)
+        curve.wrong = sum(bool(record.wrong) for record in found) or int(blames(failures, algorithm))
         curve.sweep_in_place = [
             point for point, record in zip(points, found, strict=True) if record.placement == IN_PLACE
         ]
@@ -49,6 +55,22 @@ def read_results(document: Any, path: Path) -> Iterator[Curve]:
         curves.append(curve)
     _mark_nccl(curves, gpus)
     yield from curves
+    if failures:
+        yield Curve(SWEEP, 1, failures=failures)
+
+
+def failures_of(head: dict[str, Any]) -> tuple[str, ...]:
+    """Return what the header of a sweep's JSON reports: an interruption, and functions that failed or hung."""
+    sweeps = [head["sweeps"][owner] for owner in dict.fromkeys(head["owners"])] if "sweeps" in head else [head]
+    notes = [note for sweep in sweeps for note in sweep.get("left_out", ())]
+    failures = [note for note in notes if note.startswith("skipped: ") and _NEEDS_ALL_RANKS not in note]
+    failures += [warning for sweep in sweeps for warning in sweep.get("warnings", ())]
+    return ("the sweep was interrupted", *failures) if head.get("interrupted") else tuple(failures)
+
+
+def blames(failures: Iterable[str], algorithm: str) -> bool:
+    """Return whether a check after the sweep has found an algorithm wrong or unsafe."""
+    return any(failure.startswith(f"{algorithm} is ") for failure in failures)
 
 
 def read_text(lines: Sequence[Line]) -> Iterator[Curve]:
@@ -118,6 +140,17 @@ def _measurements(text: str, algorithm: str) -> Iterator[tuple[str, str, Point, 
 
 def _variant(algorithm: str, dtype: str) -> str:
     return f"{algorithm}, {dtype}"
+
+
+def by_placement(curve: Curve) -> Curve:
+    """Return a sweep's curve with its times in place apart from the others, as in a table of nccl-tests."""
+    sizes = grouped((point for point in curve.sweep_in_place if point.usable), lambda point: point.size)
+    in_place = {size: [point.seconds for point in points] for size, points in sizes.items()}
+    points = []
+    for size, seconds in curve.points:
+        others = Counter(curve.cycles.get(size)) - Counter(in_place.get(size))
+        points.append(Point(size, median(others.elements()) if others else seconds))
+    return replace(curve, points=points, in_place={size: median(times) for size, times in in_place.items()})
 
 
 def _on_best_path(curve: Curve) -> Curve:

@@ -143,9 +143,10 @@ def test_a_cut_list_of_ranks_does_not_shrink_the_hosts(judged, listed, given):
         ("export NCCL_ALGO=allreduce:ring\n" + nccl_log(8, 360, 18) + nccl_log(16, 362), {}, NORMAL),
         ("rccl-tests: Version 1\n" + nccl_log(16, 362, gpu=""), {"topology": "h100"}, NORMAL),
         (nccl_log(16, 95, gpu=A100), FOUR_NICS, UNDECIDED),
-        (connections(0, 4) + connections(1, 4) + nccl_log(16, 95, gpu=A100), FOUR_NICS, NORMAL),
+        (connections(0, 4) + connections(1, 4) + nccl_log(16, 95, gpu=A100), FOUR_NICS, UNDECIDED),
+        ("export NCCL_ALGO=Ring\n" + nccl_log(16, 95, gpu=A100), FOUR_NICS, NORMAL),
     ],
-    ids=range(17),
+    ids=range(18),
 )
 def test_the_verdict_follows_the_design_of_the_hosts(judged, log, given, verdict):
     assert judged(log, **given)[-1].verdict == verdict
