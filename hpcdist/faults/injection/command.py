@@ -124,7 +124,7 @@ def run(
             f"{RECOVERY!r} without one; got {wrong[0]!r}"
         )
     if command and (slow or out):
-        click.echo("warning: --slow and --json have no effect with a COMMAND", err=True)
+        raise ValueError("--slow and --json apply only to the built-in all-reduce; leave them out, or the COMMAND")
     if command:
         sys.exit(
             _run_command([Injector(rank, how, float(when[:-1])) for rank, how, when in events], ranks, command, timeout)

@@ -158,6 +158,7 @@ def test_faults_can_be_injected_into_a_user_program():
         ("--kill 1@1s", "must be a time such as 1.5s with a COMMAND"),
         ("--kill 1@1 true", "must be a time such as 1.5s with a COMMAND"),
         ("--slow 1", "expected RANK:FACTOR"),
+        ("--slow 1:2 -- true", "apply only to the built-in all-reduce"),
         ("--slow 5:2", "leave one rank unaffected; got ranks 5"),
         ("--kill 7@1", "must name ranks from 0 to 2, kill or stop each rank at most once"),
         ("--kill 1@1 --kill 1@2", "must name ranks from 0 to 2, kill or stop each rank at most once"),
