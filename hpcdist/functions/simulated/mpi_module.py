@@ -3,59 +3,61 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from typing import Any, NoReturn
 
-from hpcdist.functions.simulated import collectives, communicators, messages, requests
-from hpcdist.functions.simulated.buffers import Datatype
+from hpcdist.functions.simulated import collectives, communicators, groups, messages, operators, topologies
 from hpcdist.functions.simulated.collectives import Intracomm
-from hpcdist.functions.simulated.stubs import stub_in_mpi
+from hpcdist.functions.simulated.handles import CONSTANTS
+from hpcdist.functions.simulated.stubs import declared_names, stub_in_mpi
 from hpcdist.functions.simulated.world import node_name
 
-DATATYPES = {
-    **dict.fromkeys(("BYTE", "UNSIGNED_CHAR"), "B"),
-    **dict.fromkeys(("CHAR", "SIGNED_CHAR"), "b"),
-    **dict.fromkeys(("BOOL", "C_BOOL"), "?"),
-    **dict.fromkeys(("FLOAT", "REAL", "REAL4"), "f"),
-    **dict.fromkeys(("DOUBLE", "DOUBLE_PRECISION", "REAL8"), "d"),
-    **dict.fromkeys(("INT", "INTEGER"), "i"),
-    **dict.fromkeys(("COMPLEX", "C_FLOAT_COMPLEX"), "F"),
-    **dict.fromkeys(("DOUBLE_COMPLEX", "C_DOUBLE_COMPLEX"), "D"),
-    **{"SHORT": "h", "LONG": "l", "LONG_LONG": "q", "UNSIGNED_SHORT": "H", "UNSIGNED": "I", "UNSIGNED_LONG": "L"},
-    **{f"{kind.upper()}{bits}_T": f"{kind}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
-}
+VERSION = 4, 1
+THREAD_LEVELS = {"THREAD_SINGLE": 0, "THREAD_FUNNELED": 1, "THREAD_SERIALIZED": 2, "THREAD_MULTIPLE": 3}
 
 
 def nothing(*arguments: object, **keywords: object) -> None:
     """Stand for a call without an effect."""
 
 
+def _not_imported(name: str) -> NoReturn:
+    raise AttributeError(name)  # `from mpi4py.util import dtlib` then imports that module
+
+
+def _taken_from(module: object, *names: str) -> dict[str, Any]:
+    return {name: getattr(module, name) for name in names}
+
+
 def _mpi() -> dict[str, Any]:
+    CONSTANTS.update(operators.OPS, COMM_WORLD=Intracomm(communicators.WORLD), COMM_SELF=Intracomm(communicators.SELF))
+    CONSTANTS.update(COMM_NULL=Intracomm(), OP_NULL=operators.Op())
+    CONSTANTS.update(GROUP_NULL=groups.Group(), GROUP_EMPTY=groups.Group._of(()))
     return {
-        **{name: Datatype(code) for name, code in DATATYPES.items()},
-        **collectives.OPS,
-        **{name: getattr(requests, name) for name in ("ANY_SOURCE", "ANY_TAG", "PROC_NULL", "UNDEFINED")},
-        **{kind.__name__: kind for kind in (messages.Comm, Intracomm, Datatype, collectives.Op)},
-        **{kind.__name__: kind for kind in (requests.Request, requests.Prequest, requests.Status)},
-        **dict.fromkeys(("Init", "Init_thread", "Finalize"), nothing),
-        "Exception": requests.MpiError,
-        "COMM_WORLD": Intracomm(communicators.WORLD),
-        "COMM_SELF": Intracomm(communicators.SELF),
-        "COMM_NULL": Intracomm(),
-        "REQUEST_NULL": requests.Request(),
-        "IN_PLACE": collectives.IN_PLACE,
-        "COMM_TYPE_SHARED": collectives.COMM_TYPE_SHARED,
+        **messages.NAMES,
+        **CONSTANTS,
+        **THREAD_LEVELS,
+        **_taken_from(collectives, "Intracomm", "Intercomm", "Topocomm", "Cartcomm", "Graphcomm", "Distgraphcomm"),
+        **_taken_from(collectives, "IN_PLACE", "COMM_TYPE_SHARED"),
+        **_taken_from(communicators, "KEYVAL_INVALID", "TAG_UB"),
+        **_taken_from(groups, "Group", "IDENT", "CONGRUENT", "SIMILAR", "UNEQUAL"),
+        **_taken_from(topologies, "CART", "GRAPH", "DIST_GRAPH"),
+        **dict.fromkeys(("Init", "Finalize"), nothing),
+        "Comm": messages.Comm,
+        "Op": operators.Op,
+        "VERSION": VERSION[0],
+        "SUBVERSION": VERSION[1],
+        "Get_version": lambda: VERSION,
+        "Init_thread": lambda required=THREAD_LEVELS["THREAD_MULTIPLE"]: required,
+        "Query_thread": lambda: THREAD_LEVELS["THREAD_MULTIPLE"],
         "Is_initialized": lambda: True,
         "Is_finalized": lambda: False,
         "Wtime": time.perf_counter,
         "Get_processor_name": node_name,
-        "_typedict": {code: Datatype(code) for code in "?bBhHiIlLqQfdFD"},
+        "Compute_dims": topologies.compute_dims,
+        "__all__": [name for name in declared_names() if not name.startswith("_")],
         "__getattr__": stub_in_mpi,
     }
 
 
 def mpi_modules() -> dict[str, dict[str, Any]]:
     """Return the names in each of mpi4py's modules."""
-    return {
-        "mpi4py.MPI": _mpi(),
-        "mpi4py.util.dtlib": {"from_numpy_dtype": Datatype, "to_numpy_dtype": lambda datatype: datatype.dtype},
-    }
+    return {"mpi4py.MPI": _mpi(), "mpi4py.util": {"__getattr__": _not_imported}, "mpi4py.util.dtlib": messages.DTLIB}
