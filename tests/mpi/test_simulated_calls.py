@@ -5,19 +5,15 @@ from pathlib import Path
 
 import pytest
 from mpi4py import MPI
-from support import message_calls
+from support import message_calls, message_snippets
 
-from hpcdist.functions.calls import CALLS, Mode
 from hpcdist.functions.simulated.process import verify_function
 
 pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
 PROGRAMS = message_calls.PROGRAMS | message_calls.COMPLETIONS
-NOT_SIMULATED = {
-    *(name for name, call in CALLS.items() if call.mode in (Mode.BUFFERED, Mode.READY) or call.matches),
-    *("Psend_init", "Precv_init", "Ssend_init", "Isendrecv_replace", "waitsome", "testsome"),
-}
+NOT_SIMULATED = {"Psend_init", "Precv_init"}
 FUNCTION = """
 import pickle, sys
 from mpi4py import MPI
@@ -30,10 +26,22 @@ def allreduce(comm, buffer):
         assert result == expected[comm.rank], (name, result, expected[comm.rank])
     comm.Allreduce(MPI.IN_PLACE, buffer)
 """
+SNIPPETS = """
+import pickle, sys
+from mpi4py import MPI
+sys.path.append({folder!r})
+from message_snippets import outcome
+
+for snippet, expected in pickle.loads({expected!r}).items():
+    assert (result := outcome(snippet, MPI)) == expected, (snippet, result, expected)
+
+def allreduce(comm, buffer):
+    comm.Allreduce(MPI.IN_PLACE, buffer)
+"""
 
 
-def verify(folder, expected):
-    text = FUNCTION.format(folder=str(Path(message_calls.__file__).parent), expected=pickle.dumps(expected))
+def verify(folder, expected, template=FUNCTION):
+    text = template.format(folder=str(Path(message_calls.__file__).parent), expected=pickle.dumps(expected))
     (folder / "calls.py").write_text(text)
     return verify_function(f"explicit:{folder}/calls.py:allreduce", [COMM.size])
 
@@ -43,13 +51,20 @@ def test_a_simulated_call_gives_the_results_of_the_real_one(tmp_path):
     names = [
         name
         for name in names
-        if name != "Isendrecv" or MPI.get_vendor()[0] != "Open MPI" or MPI.get_vendor()[1] >= (5,)
+        if not name.startswith("Isendrecv") or MPI.get_vendor()[0] != "Open MPI" or MPI.get_vendor()[1] >= (5,)
     ]
     comm = COMM.Dup()
     expected = {name: comm.allgather(PROGRAMS[name](comm, MPI)) for name in names}
     comm.Free()
     if COMM.rank == 0:
         assert "random orders" in verify(tmp_path, expected)[0]
+
+
+def test_a_snippet_is_refused_or_gives_its_value_as_under_mpi(tmp_path):
+    expected = {snippet: message_snippets.outcome(snippet, MPI) for snippet in message_snippets.SNIPPETS}
+    assert {snippet: result == "refused" for snippet, result in expected.items()} == message_snippets.SNIPPETS
+    if COMM.rank == 0:
+        assert verify(tmp_path, expected, SNIPPETS)
 
 
 @pytest.mark.soak

@@ -4,28 +4,44 @@ from __future__ import annotations
 
 import operator
 import pickle
+import sys
+import warnings
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import mpi4py
 import numpy as np
-from numpy.typing import NDArray
 
-from hpcdist.functions.simulated.buffers import BYTE, elements_of
-from hpcdist.functions.simulated.communicators import Communicator, Context
+from hpcdist.functions.calls import CALLS, Call, Form, Mode
+from hpcdist.functions.places import place_in
+from hpcdist.functions.simulated import datatypes
+from hpcdist.functions.simulated.buffers import Region, Scattered, region_of
+from hpcdist.functions.simulated.communicators import LARGEST_TAG, Communicator, Context
+from hpcdist.functions.simulated.datatypes import BYTE
+from hpcdist.functions.simulated.handles import CONSTANTS, Handle, MpiError
 from hpcdist.functions.simulated.requests import (
     ANY_SOURCE,
     ANY_TAG,
     PROC_NULL,
-    MpiError,
+    UNDEFINED,
     Operation,
+    Polled,
     Prequest,
     Request,
     Status,
+    fill,
+    require_status,
 )
-from hpcdist.functions.simulated.world import Wait
+from hpcdist.functions.simulated.stubs import c_int, require_simulated, stub_in_mpi
+from hpcdist.functions.simulated.world import Rank, Wait, current
 
 IRECV_NBYTES = 1 << 15  # mpi4py's default room for the pickle of an `irecv`
+BSEND_OVERHEAD = 128  # bytes of the attached buffer for each message, as in Open MPI
+CONSIDERED = 64  # of the oldest messages, among whose senders a random run draws for a wildcard
+FROM_NO_RANK = PROC_NULL, ANY_TAG, 0
 
 
 def _details(direction: str, context: Context, peer: int, tag: int) -> str:
@@ -33,98 +49,213 @@ def _details(direction: str, context: Context, peer: int, tag: int) -> str:
     return f"{direction} {who}, {'any tag' if tag == ANY_TAG else f'tag {tag}'}"
 
 
+class _Queues(defaultdict[tuple[int, int], OrderedDict[Any, None]]):
+    """Operations by a source and a tag, oldest first."""
+
+    def __init__(self) -> None:
+        super().__init__(OrderedDict)
+
+    def oldest(self, key: tuple[int, int]) -> Any:
+        return next(iter(self.get(key, ())), None)
+
+    def remove(self, key: tuple[int, int], operation: Operation) -> None:
+        del self[key][operation]
+        if not self[key]:
+            del self[key]
+
+
+class _Mailbox:
+    """The unmatched messages and receives of one rank in one communicator.
+
+    Attributes:
+        under_way: Each sender's messages that have not arrived. They arrive in order, which is all that MPI promises.
+        sends: The messages that have arrived, each under all four keys that match it.
+    """
+
+    def __init__(self) -> None:
+        self.under_way: dict[int, deque[Send]] = defaultdict(deque)
+        self.sends = _Queues()
+        self.receives = _Queues()
+
+    def arrive(self, source: int, rank: Rank) -> None:
+        """Let the next message of `source` arrive at this mailbox's `rank`."""
+        send = self.under_way[source].popleft()
+        rank.world.progress += 1
+        if receive := self.receive_for(send):
+            self.receives.remove(receive.key, receive)
+            receive.take(send)
+            return
+        for key in send.keys:
+            self.sends[key][send] = None
+        rank.wake()  # it may be in a probe
+
+    def receive_for(self, send: Send) -> Receive | None:
+        """Return the oldest receive that matches `send`."""
+        matching = [self.receives.oldest(key) for key in send.keys if key in self.receives]
+        return min(matching, key=operator.attrgetter("number"), default=None)
+
+    def send_for(self, source: int, tag: int) -> Send | None:
+        """Return a message that matches. For a wildcard, a random run draws its sender."""
+        if source == ANY_SOURCE and (source, tag) in self.sends and (luck := current().world.luck):
+            source = luck.choice([*islice(self.sends[source, tag], CONSIDERED)]).source
+        return self.sends.oldest((source, tag))
+
+    def remove(self, send: Send) -> Send:
+        """Take out a message that has arrived, and return it."""
+        for key in send.keys:
+            self.sends.remove(key, send)
+        return send
+
+
+class _Attached:
+    """A rank's buffer for buffered sends, the messages in it, and the bytes that are left."""
+
+    def __init__(self) -> None:
+        self.buffer: Any = None
+        self.sends: dict[Send, None] = {}
+        self.room = 0
+
+
 class Send(Operation):
-    """A send of an array's elements, or of a pickle's bytes."""
+    """A send of a region's elements, or of a pickle's bytes."""
 
     is_freed = False
-    was_probed = False
     receive: Receive | None = None
 
-    def __init__(self, call: str, context: Context, payload: NDArray | bytes, dest: int, tag: int) -> None:
-        self.is_pickled = isinstance(payload, bytes)
-        reads = [] if isinstance(payload, bytes) or dest == PROC_NULL else [payload]
-        super().__init__(call, _details("to", context, dest, tag), reads)
+    def __init__(self, call: Call, context: Context, payload: Region | bytes, dest: int, tag: int) -> None:
+        self.is_pickled = call.is_pickled
+        self.has_gaps = isinstance(payload, Scattered)
+        reads = [] if isinstance(payload, bytes) or call.replaces else [payload]
+        super().__init__(call.name, _details("to", context, dest, tag), reads)
         world = self.rank.world
-        self.source = context.ranks[self.rank.number]
+        self.source = source = context.ranks[self.rank.number]
         self.tag = tag
         if dest == PROC_NULL:
             self.can_complete = True
             self.has_peer = False
             return
-        self.data = np.frombuffer(payload, BYTE) if isinstance(payload, bytes) else self.sent[0]
+        if isinstance(payload, bytes):
+            self.data = np.frombuffer(payload, BYTE)
+        else:
+            self.data = self.sent[0] if reads else payload.copy()
+        self.keys = (source, tag), (source, ANY_TAG), (ANY_SOURCE, tag), (ANY_SOURCE, ANY_TAG)
+        self.arrival = Polled()
         world.count_message(self.data.nbytes)
         if world.observe:
             world.observe(self, False)
-        if world.buffered_share and "ssend" not in call.lower():
+        receiver = world.ranks[context.members[dest]]
+        mailbox = receiver.state(_Mailbox, context)
+        if call.mode is Mode.BUFFERED:
+            self._take_room()
+        elif call.mode is not Mode.SYNCHRONOUS and world.buffered_share:
             self.can_complete = not world.luck or world.luck.random() < world.buffered_share
-        for receive in context.receives[dest]:
-            if self.matches(receive.source, receive.tag):
-                context.receives[dest].remove(receive)
-                receive.take(self)
-                return
-        context.sends[dest].append(self)
-        world.ranks[context.members[dest]].wake()  # it may be in a probe
+        if call.mode is Mode.READY:
+            world.note_race(self.call)
+            if not mailbox.receive_for(self):
+                text = f"{self.rank} calls {self} at {self.place} before {receiver} has started the receive; use Send"
+                self.rank.fail(f"ready {self.place}", text)
+        mailbox.under_way[source].append(self)
+        world.transmit(partial(mailbox.arrive, source, receiver))
 
-    def matches(self, source: int, tag: int) -> bool:
-        """Return whether a receive with these arguments takes this message."""
-        return source in (ANY_SOURCE, self.source) and tag in (ANY_TAG, self.tag)
+    def _take_room(self) -> None:
+        self.rank.world.note_race(self.call)
+        attached = self.rank.state(_Attached)
+        needed = self.data.nbytes + BSEND_OVERHEAD
+        if needed > attached.room:
+            raise MpiError(f"MPI_ERR_BUFFER: it needs {needed} bytes, but MPI.Attach_buffer has left {attached.room}")
+        attached.room -= needed
+        attached.sends[self] = None
+        self.can_complete = True
+
+    def note_match(self, receive: Receive) -> None:
+        """Note that `receive` has taken this message."""
+        self.receive = receive
+        if self.is_freed:
+            self.require_untouched()
+        if self in (attached := self.rank.state(_Attached)).sends:
+            del attached.sends[self]
+            attached.room += self.data.nbytes + BSEND_OVERHEAD
+        self.allow_completion()
+
+    def free(self) -> None:
+        """Let the send go on without its request."""
+        self.rank.world.note_race("Free")
+        self.is_freed = True
+        self.close()
 
 
 class Receive(Operation):
-    """A receive into the array `target`, or of a pickle of at most that many bytes."""
+    """A receive into the region `target`, or of a pickle of at most that many bytes.
 
-    send: Send | None = None
+    Attributes:
+        send: Its message. That of a matched probe is known from the start.
+    """
 
-    def __init__(self, call: str, context: Context, target: NDArray | float, source: int, tag: int) -> None:
-        writes = [target] if isinstance(target, np.ndarray) and source != PROC_NULL else []
+    def __init__(
+        self, call: str, context: Context, target: Region | float, source: int, tag: int, send: Send | None = None
+    ) -> None:
+        writes = [] if isinstance(target, int | float) else [target]
         super().__init__(call, _details("from", context, source, tag), (), writes)
         world = self.rank.world
-        self.source = source
-        self.tag = tag
+        self.has_gaps = isinstance(target, Scattered)
+        self.key = source, tag
+        self.send = send
         self._target = target
         if source == PROC_NULL:
             self.can_complete = True
             self.has_peer = False
-            self.envelope = PROC_NULL, ANY_TAG, 0
+            self.envelope = FROM_NO_RANK
             return
         if source == ANY_SOURCE:
             world.note_race(f"{call} from any rank")
+            self.rank.linger()
         if world.observe:
             world.observe(self, False)
-        rank = context.ranks[self.rank.number]
-        for send in context.sends[rank]:
-            if send.matches(source, tag):
-                context.sends[rank].remove(send)
-                self.take(send)
-                return
-        context.receives[rank].append(self)
+        self._mailbox = mailbox = self.rank.state(_Mailbox, context)
+        if send:
+            self.take(send)
+        elif send := mailbox.send_for(source, tag):
+            self.take(mailbox.remove(send))
+        else:
+            self.number = world.progress  # orders this rank's receives
+            mailbox.receives[self.key][self] = None
 
     def take(self, send: Send) -> None:
         """Match this receive with `send`."""
         self.send = send
-        send.receive = self
         self.envelope = send.source, send.tag, send.data.nbytes
         self.deliver = partial(self._deliver, send)
-        if send.is_freed:
-            send.require_untouched()
-        send.allow_completion()
+        send.note_match(self)
         self.allow_completion()
+
+    def cancel(self) -> None:
+        """Withdraw the receive, unless it has been matched."""
+        if not self.can_complete:
+            self._mailbox.receives.remove(self.key, self)
+            self.is_cancelled = self.can_complete = True
 
     def _deliver(self, send: Send) -> Any:
         data = send.data
         target = self._target
-        is_typed = isinstance(target, np.ndarray)
-        dtype = target.dtype if isinstance(target, np.ndarray) else BYTE
-        room = target.nbytes if isinstance(target, np.ndarray) else target
-        if data.size and data.dtype != dtype and (BYTE not in (data.dtype, dtype) or send.is_pickled or not is_typed):
-            self._refuse(send, "a pickled object" if send.is_pickled else data.dtype, dtype if is_typed else "a pickle")
-        if data.nbytes > room and is_typed:
-            self._refuse(send, f"{data.nbytes // dtype.itemsize} elements", f"at most {room // dtype.itemsize}")
-        if data.nbytes > room:
-            self._refuse(send, f"a pickle of {data.nbytes} bytes", f"at most {room}; pass it a larger buffer")
-        if not isinstance(target, np.ndarray):
+        if isinstance(target, int | float):
+            if data.size and data.dtype != BYTE:
+                self._refuse(send, data.dtype, "a pickle")
+            if data.nbytes > target:
+                advice = "its first argument is a buffer, not the source" if self.call == "recv" else ""
+                room = f"at most {target}; {advice or 'pass it a larger buffer'}"
+                self._refuse(send, f"a pickle of {data.nbytes} bytes", room)
             return pickle.loads(data.tobytes()) if data.size else None
-        target.view(BYTE)[: data.nbytes] = data.view(BYTE)
+        dtype = target.dtype
+        if data.size and data.dtype != dtype and (BYTE not in (data.dtype, dtype) or send.is_pickled):
+            self._refuse(send, "a pickled object" if send.is_pickled else data.dtype, dtype)
+        if data.nbytes > target.nbytes:
+            self._refuse(
+                send, f"{data.nbytes // dtype.itemsize} elements", f"at most {target.nbytes // dtype.itemsize}"
+            )
+        elements = target[...]
+        elements.view(BYTE)[: data.nbytes] = data.view(BYTE)
+        if self.has_gaps:
+            target[...] = elements
         return None
 
     def _refuse(self, send: Send, sent: object, expected: object) -> None:
@@ -132,189 +263,188 @@ class Receive(Operation):
         self.rank.fail(f"mismatch {self.place}", f"{send.rank} sends {sent} at {send.place}, but {receive}")
 
 
-class _Probe(Operation):
+class _Probe:
     """Describes a rank's wait for a message, which it does not receive."""
 
     def __init__(self, call: str, context: Context, source: int, tag: int) -> None:
-        super().__init__(call, _details("from", context, source, tag))
-        del self.rank.open[self]
-        self.rank.world.progress -= 1  # or a loop of probes would never count as blocked
+        self.call = call
+        self.place = place_in(sys._getframe(1))
+        self._details = _details("from", context, source, tag)
+
+    def __str__(self) -> str:
+        return f"{self.call} {self._details}"
 
 
-def _room(buffer: Any, default: float) -> float:
-    """Return the most bytes of a pickle that a receive with the argument `buffer` takes."""
+def _target_of(call: str, buffer: Any, source: int) -> Region | float:
+    """Return the region that a receive with the argument `buffer` writes, or the most bytes of its pickle."""
+    if call in ("recv", "sendrecv") and buffer is not None:
+        warnings.warn("the 'buf' argument is deprecated", stacklevel=1)
+    if source == PROC_NULL:  # mpi4py does not look at the buffer
+        return 0
+    if not call.islower():
+        return region_of(buffer, is_written=True)
     if buffer is None:
-        return default
-    return int(buffer) if isinstance(buffer, int | np.integer) else elements_of(buffer, is_written=True).nbytes
+        return getattr(mpi4py.rc, "irecv_bufsz", IRECV_NBYTES) if call == "irecv" else np.inf
+    return int(buffer) if isinstance(buffer, int | np.integer) else region_of([buffer, "B"], is_written=True).nbytes
+
+
+class Message(Handle):
+    """See `MPI.Message`. It stands for a context and a send, which is None if the source was `PROC_NULL`."""
+
+    __slots__ = ()
+
+    def _receive(self, call: str, buffer: Any) -> Receive:
+        if not self:
+            raise MpiError("MPI_ERR_REQUEST: the message is MESSAGE_NULL, or has been received")
+        context, send = self._target
+        source, tag = (send.source, send.tag) if send else (PROC_NULL, ANY_TAG)
+        target = np.inf if call.islower() else _target_of(call, buffer, source)
+        if self is not CONSTANTS["MESSAGE_NO_PROC"]:
+            self._make_null()
+        return Receive(call, context, target, source, tag, send)
+
+    def Recv(self, buf: Any, status: Status | None = None) -> None:
+        """See `MPI.Message.Recv`."""
+        self._receive("Recv", buf).wait(status)
+
+    def Irecv(self, buf: Any) -> Request:
+        """See `MPI.Message.Irecv`."""
+        return Request(self._receive("Irecv", buf))
+
+    def recv(self, status: Status | None = None) -> Any:
+        """See `MPI.Message.recv`."""
+        return self._receive("recv", None).wait(status)
+
+    def irecv(self) -> Request:
+        """See `MPI.Message.irecv`."""
+        return Request(self._receive("irecv", None))
+
+    Probe = probe = staticmethod(lambda comm, *arguments, **keywords: comm.Mprobe(*arguments, **keywords))
+    Iprobe = iprobe = staticmethod(lambda comm, *arguments, **keywords: comm.Improbe(*arguments, **keywords))
+
+
+CONSTANTS.update(MESSAGE_NULL=Message(), MESSAGE_NO_PROC=Message._of((None, None)))
+
+
+def _address(context: Context, peer: int, tag: int, *wildcards: int) -> tuple[int, int]:
+    """Return a peer and a tag that MPI takes. `wildcards` are those for the two."""
+    peer = c_int(peer)
+    tag = c_int(tag)
+    if not (0 <= peer < len(context.members) or peer == PROC_NULL or peer in wildcards[:1]):
+        raise MpiError(f"MPI_ERR_RANK: there is no rank {peer} among {len(context.members)}")
+    if not (tag >= 0 or tag in wildcards[1:]):
+        raise MpiError(f"MPI_ERR_TAG: the tag {tag} is invalid")
+    if tag > LARGEST_TAG and "tag" not in (remarks := current().world.remarks):
+        where = f"the tag {tag:,} at {place_in(sys._getframe())}"
+        remarks["tag"] = f"{where} is unportable: MPI promises only tags up to {LARGEST_TAG:,}"
+    return peer, tag
+
+
+def _probe(call: Call, context: Context, source: int, tag: int, status: Status | None) -> bool | Message | None:
+    rank = current()
+    if source == PROC_NULL:
+        fill(status, FROM_NO_RANK)
+        return Message(CONSTANTS["MESSAGE_NO_PROC"]) if call.matches else True
+    is_poll = call.form is Form.NONBLOCKING
+    wait = Wait(call.name, [_Probe(call.name, context, source, tag)])
+    mailbox = rank.state(_Mailbox, context)
+    if not is_poll:
+        rank.block(wait, lambda: (source, tag) in mailbox.sends)
+    if source == ANY_SOURCE or is_poll:
+        rank.world.note_race(call.name)
+        rank.linger()
+    send = mailbox.send_for(source, tag)
+    if not send or (is_poll and not send.arrival.is_seen(rank, True)):
+        rank.note_failed_poll(wait)
+        return None if call.matches else False
+    fill(status, (send.source, send.tag, send.data.nbytes))
+    return Message._of((context, mailbox.remove(send))) if call.matches else True
+
+
+def _perform(call: Call, context: Context, given: Mapping[str, Any]) -> Any:
+    """Make a point-to-point call with the arguments that `call.bind` has returned."""
+    status = given.get("status")
+    require_status(status)
+    starts: list[Callable[[], Operation]] = []
+    if call.mode:
+        dest, tag = _address(context, given["dest"], given.get("sendtag", 0))
+        payload: Region | bytes = b""
+        if dest != PROC_NULL:
+            value = given["sendbuf"]
+            payload = pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if call.is_pickled else region_of(value)
+        starts.append(partial(Send, call, context, payload, dest, tag))
+    if call.receives or call.is_probe:
+        wildcards = ANY_SOURCE, ANY_TAG
+        source, tag = _address(context, given.get("source", ANY_SOURCE), given.get("recvtag", ANY_TAG), *wildcards)
+        if call.is_probe:
+            return _probe(call, context, source, tag, status)
+        target = _target_of(call.name, given.get("recvbuf"), source)
+        starts.append(partial(Receive, call.name, context, target, source, tag))
+    if call.form is Form.PERSISTENT:
+        return Prequest(lambda: Request(starts[0]()))
+    *sends, last = [start() for start in starts]
+    for send in sends:
+        last.require_apart(send)
+    if call.form is Form.NONBLOCKING:
+        return Request(*sends, last)
+    last.rank.block(Wait(call.name, [last]), lambda: last.can_complete)
+    for send in sends:
+        send.wait()
+    return last.complete(status)
 
 
 class Comm(Communicator):
-    """See `MPI.Comm`."""
+    """See `MPI.Comm`. Its point-to-point methods are made from the list of calls."""
 
-    def _checked(self, peer: int, tag: int, *wildcards: int) -> tuple[int, int]:
-        peer = operator.index(peer)
-        tag = operator.index(tag)
-        if not (0 <= peer < self.size or peer == PROC_NULL or peer in wildcards):
-            raise MpiError(f"MPI_ERR_RANK: there is no rank {peer} among {self.size}")
-        if not (0 <= tag < 1 << 31 or tag in wildcards):
-            raise MpiError(f"MPI_ERR_TAG: the tag {tag} is invalid")
-        return peer, tag
 
-    def _send(self, call: str, value: Any, dest: int, tag: int) -> Send:
-        payload = pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if call.islower() else elements_of(value)
-        return Send(call, self._context, payload, *self._checked(dest, tag))
+def _method(call: Call) -> Callable[..., Any]:
+    def method(comm: Comm, /, *arguments: Any, **keywords: Any) -> Any:
+        return _perform(call, comm._context, call.bind(arguments, keywords))
 
-    def _receive(self, call: str, buffer: Any, source: int, tag: int) -> Receive:
-        if call.islower():
-            limit = getattr(mpi4py.rc, "irecv_bufsz", IRECV_NBYTES) if call == "irecv" else np.inf
-            target: NDArray | float = _room(buffer if call == "irecv" else None, limit)
-        else:
-            target = elements_of(buffer, is_written=True)
-        return Receive(call, self._context, target, *self._checked(source, tag, ANY_SOURCE, ANY_TAG))
+    return method
 
-    def _exchange(self, send: Send, receive: Receive, status: Status | None) -> Any:
-        send.rank.block(Wait(receive.call, [receive]), lambda: receive.can_complete)
-        send.wait()
-        return receive.complete(status)
 
-    def Send(self, buf: Any, dest: int, tag: int = 0) -> None:
-        """See `MPI.Comm.Send`."""
-        self._send("Send", buf, dest, tag).wait()
+for _call in CALLS.values():
+    if "partitions" not in _call.parameters:
+        setattr(Comm, _call.name, _method(_call))
 
-    def Ssend(self, buf: Any, dest: int, tag: int = 0) -> None:
-        """See `MPI.Comm.Ssend`."""
-        self._send("Ssend", buf, dest, tag).wait()
 
-    def Isend(self, buf: Any, dest: int, tag: int = 0) -> Request:
-        """See `MPI.Comm.Isend`."""
-        return Request(self._send("Isend", buf, dest, tag))
+class _Allocation(np.ndarray):
+    """Stands for the `MPI.buffer` of `Alloc_mem`."""
 
-    def Issend(self, buf: Any, dest: int, tag: int = 0) -> Request:
-        """See `MPI.Comm.Issend`."""
-        return Request(self._send("Issend", buf, dest, tag))
+    def __getattr__(self, name: str) -> Any:
+        return stub_in_mpi(name, "buffer")
 
-    def Send_init(self, buf: Any, dest: int, tag: int = 0) -> Prequest:
-        """See `MPI.Comm.Send_init`."""
-        return Prequest(partial(self.Isend, buf, dest, tag))
 
-    def Recv(self, buf: Any, source: int = ANY_SOURCE, tag: int = ANY_TAG, status: Status | None = None) -> None:
-        """See `MPI.Comm.Recv`."""
-        self._receive("Recv", buf, source, tag).wait(status)
+def _attach_buffer(buf: Any) -> None:
+    require_simulated(buf)
+    attached = current().state(_Attached)
+    if attached.buffer is not None:
+        raise MpiError("MPI_ERR_BUFFER: a buffer is attached already; call MPI.Detach_buffer first")
+    attached.room = region_of([buf, "B"], is_written=True).nbytes
+    attached.buffer = buf
 
-    def Irecv(self, buf: Any, source: int = ANY_SOURCE, tag: int = ANY_TAG) -> Request:
-        """See `MPI.Comm.Irecv`."""
-        return Request(self._receive("Irecv", buf, source, tag))
 
-    def Recv_init(self, buf: Any, source: int = ANY_SOURCE, tag: int = ANY_TAG) -> Prequest:
-        """See `MPI.Comm.Recv_init`."""
-        return Prequest(partial(self.Irecv, buf, source, tag))
+def _detach_buffer() -> Any:
+    attached = current().state(_Attached)
+    if not current().world.is_prompt:
+        current().block(Wait("Detach_buffer", [*attached.sends]), lambda: not attached.sends)
+    buffer = attached.buffer
+    vars(attached).update(vars(_Attached()))
+    return buffer
 
-    def Sendrecv(
-        self,
-        sendbuf: Any,
-        dest: int,
-        sendtag: int = 0,
-        recvbuf: Any = None,
-        source: int = ANY_SOURCE,
-        recvtag: int = ANY_TAG,
-        status: Status | None = None,
-    ) -> None:
-        """See `MPI.Comm.Sendrecv`."""
-        send = self._send("Sendrecv", sendbuf, dest, sendtag)
-        self._exchange(send, self._receive("Sendrecv", recvbuf, source, recvtag), status)
 
-    def Sendrecv_replace(
-        self,
-        buf: Any,
-        dest: int,
-        sendtag: int = 0,
-        source: int = ANY_SOURCE,
-        recvtag: int = ANY_TAG,
-        status: Status | None = None,
-    ) -> None:
-        """See `MPI.Comm.Sendrecv_replace`."""
-        send = self._send("Sendrecv_replace", elements_of(buf).copy(), dest, sendtag)
-        self._exchange(send, self._receive("Sendrecv_replace", buf, source, recvtag), status)
-
-    def Isendrecv(
-        self,
-        sendbuf: Any,
-        dest: int,
-        sendtag: int = 0,
-        recvbuf: Any = None,
-        source: int = ANY_SOURCE,
-        recvtag: int = ANY_TAG,
-    ) -> Request:
-        """See `MPI.Comm.Isendrecv`."""
-        send = self._send("Isendrecv", sendbuf, dest, sendtag)
-        return Request(send, self._receive("Isendrecv", recvbuf, source, recvtag))
-
-    def send(self, obj: Any, dest: int, tag: int = 0) -> None:
-        """See `MPI.Comm.send`."""
-        self._send("send", obj, dest, tag).wait()
-
-    def ssend(self, obj: Any, dest: int, tag: int = 0) -> None:
-        """See `MPI.Comm.ssend`."""
-        self._send("ssend", obj, dest, tag).wait()
-
-    def isend(self, obj: Any, dest: int, tag: int = 0) -> Request:
-        """See `MPI.Comm.isend`."""
-        return Request(self._send("isend", obj, dest, tag))
-
-    def issend(self, obj: Any, dest: int, tag: int = 0) -> Request:
-        """See `MPI.Comm.issend`."""
-        return Request(self._send("issend", obj, dest, tag))
-
-    def recv(self, buf: Any = None, source: int = ANY_SOURCE, tag: int = ANY_TAG, status: Status | None = None) -> Any:
-        """See `MPI.Comm.recv`."""
-        return self._receive("recv", buf, source, tag).wait(status)
-
-    def irecv(self, buf: Any = None, source: int = ANY_SOURCE, tag: int = ANY_TAG) -> Request:
-        """See `MPI.Comm.irecv`."""
-        return Request(self._receive("irecv", buf, source, tag))
-
-    def sendrecv(
-        self,
-        sendobj: Any,
-        dest: int,
-        sendtag: int = 0,
-        recvbuf: Any = None,
-        source: int = ANY_SOURCE,
-        recvtag: int = ANY_TAG,
-        status: Status | None = None,
-    ) -> Any:
-        """See `MPI.Comm.sendrecv`."""
-        send = self._send("sendrecv", sendobj, dest, sendtag)
-        return self._exchange(send, self._receive("sendrecv", recvbuf, source, recvtag), status)
-
-    def Probe(self, source: int = ANY_SOURCE, tag: int = ANY_TAG, status: Status | None = None) -> bool:
-        """See `MPI.Comm.Probe`."""
-        return self._probe("Probe", source, tag, status)
-
-    def Iprobe(self, source: int = ANY_SOURCE, tag: int = ANY_TAG, status: Status | None = None) -> bool:
-        """See `MPI.Comm.Iprobe`. MPI may take its time, so the first probe of a message misses it."""
-        return self._probe("Iprobe", source, tag, status)
-
-    probe = Probe
-    iprobe = Iprobe
-
-    def _probe(self, call: str, source: int, tag: int, status: Status | None) -> bool:
-        source, tag = self._checked(source, tag, ANY_SOURCE, ANY_TAG)
-        if source == PROC_NULL:
-            return True
-        probe = _Probe(call, self._context, source, tag)
-        rank = probe.rank
-        sends = self._context.sends[self.rank]
-        if source == ANY_SOURCE or call == "Iprobe":
-            rank.world.note_race(call)
-        if call == "Probe":
-            rank.block(Wait(call, [probe]), lambda: any(send.matches(source, tag) for send in sends))
-        found = next((send for send in sends if send.matches(source, tag)), None)
-        if not found or not (found.was_probed or call == "Probe"):
-            if found:
-                found.was_probed = True
-            rank.note_failed_poll(Wait(call, [probe]))
-            return False
-        if status is not None:
-            status.source, status.tag, status.count = found.source, found.tag, found.data.nbytes
-        return True
+DTLIB = datatypes.DTLIB
+NAMES = {
+    **CONSTANTS,
+    **datatypes.NAMES,
+    **{kind.__name__: kind for kind in (Request, Prequest, Status, Message)},
+    **{"ANY_SOURCE": ANY_SOURCE, "ANY_TAG": ANY_TAG, "PROC_NULL": PROC_NULL, "UNDEFINED": UNDEFINED},
+    **{"SUCCESS": 0, "ERR_ARG": 13, "ERR_OTHER": 16},
+    "Exception": MpiError,
+    "BSEND_OVERHEAD": BSEND_OVERHEAD,
+    "Attach_buffer": _attach_buffer,
+    "Detach_buffer": _detach_buffer,
+    "Alloc_mem": lambda size, info=None: np.zeros(size, BYTE).view(_Allocation),
+    "Free_mem": lambda mem: None,
+}

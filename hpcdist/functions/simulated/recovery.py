@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
-from hpcdist.functions.simulated.buffers import BYTE
 from hpcdist.functions.simulated.collectives import Collective
+from hpcdist.functions.simulated.datatypes import BYTE
 from hpcdist.functions.simulated.job import UNLOADABLE, Job, random_terms
 from hpcdist.functions.simulated.messages import Receive, Send
 from hpcdist.functions.simulated.requests import Operation
@@ -30,7 +30,7 @@ from hpcdist.util.sizes import plural
 from hpcdist.util.text_files import printable_lines
 
 FIRST_MARK = 2  # the value of element 0, which must differ from the ones
-WITHOUT_DATA = ("Barrier", "Ibarrier", "Dup", "Split", "Split_type")
+WITHOUT_DATA = ("Barrier", "Ibarrier", "Dup", "Idup", "Split", "Create", "Sub")  # how the names of such calls begin
 
 
 class Progression(NamedTuple):
@@ -93,7 +93,7 @@ class _Trace:
             )
 
     def _observe(self, operation: Operation, is_completed: bool) -> None:
-        if isinstance(operation, Collective) and operation.call not in WITHOUT_DATA:
+        if isinstance(operation, Collective) and not operation.call.startswith(WITHOUT_DATA):
             self._collective = self._collective or operation
         elif isinstance(operation, Send | Receive) and operation.has_peer:
             self.events.append((operation, is_completed))
@@ -109,6 +109,8 @@ def _messages(ones: _Trace, positions: _Trace) -> dict[Send, Message]:
     for counted, (send, marked) in zip(ones.values.values(), positions.values.items(), strict=True):
         if counted == marked or not send.receive or send.receive.rank is send.rank:
             continue
+        if send.has_gaps or send.receive.has_gaps:
+            raise NoVerdictError(f"the message of {send.rank} at {send.place} has a datatype with gaps")
         terms = counted.first
         start = marked.first / terms - FIRST_MARK if terms else np.nan
         is_rising = marked.length == 1 or (counted.slope == 0 and marked.slope == terms)

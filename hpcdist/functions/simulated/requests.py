@@ -4,37 +4,50 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from itertools import repeat
+from typing import Any, Self
 
-import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.functions.places import place_in
-from hpcdist.functions.simulated.buffers import BYTE, Datatype, overlap, poison
-from hpcdist.functions.simulated.stubs import Imitation
-from hpcdist.functions.simulated.world import Wait, current
+from hpcdist.functions.simulated.buffers import Region, RegionIndex, overlap, poison
+from hpcdist.functions.simulated.datatypes import Datatype, layout_of
+from hpcdist.functions.simulated.handles import CONSTANTS, Handle, MpiError
+from hpcdist.functions.simulated.stubs import Imitation, require_simulated
+from hpcdist.functions.simulated.world import Rank, Wait, current, unsupported
 
 # The libraries disagree on these values. So a rank such as -1 is an error here, whatever it means to one of them.
 ANY_SOURCE = -101
 PROC_NULL = -102
 ANY_TAG = -103
 UNDEFINED = -32766
-
-
-class MpiError(RuntimeError):
-    """Stands for `MPI.Exception`."""
-
-
-MpiError.__qualname__ = "MPI.Exception"
+NO_ENVELOPE = ANY_SOURCE, ANY_TAG, 0
 
 
 class Status(Imitation):
-    """See `MPI.Status`."""
+    """See `MPI.Status`, also for its methods. `count` is in bytes."""
 
-    def __init__(self) -> None:
-        self.source = ANY_SOURCE
-        self.tag = ANY_TAG
-        self.count = self.error = 0
+    __slots__ = ("cancelled", "count", "error", "source", "tag")
+    source: int
+    tag: int
+    count: int
+    cancelled: bool
+    error: int
+
+    def __new__(cls, status: Status | None = None) -> Self:
+        """Return a copy of `status`, or an empty one."""
+        self = object.__new__(cls)
+        require_status(status)
+        values = (False, 0, 0, ANY_SOURCE, ANY_TAG) if status is None else status._values()
+        for name, value in zip(Status.__slots__, values, strict=True):
+            object.__setattr__(self, name, value)
+        return self
+
+    def _values(self) -> list[int]:
+        return [getattr(self, name) for name in Status.__slots__]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Status) and self._values() == other._values()
 
     def Get_source(self) -> int:
         """Return the sender's rank."""
@@ -44,22 +57,87 @@ class Status(Imitation):
         """Return the message's tag."""
         return self.tag
 
-    def Get_count(self, datatype: Datatype | None = None) -> int:
-        """Return the message's size, by default in bytes."""
-        count, remainder = divmod(self.count, datatype.size if datatype else 1)
+    def Get_error(self) -> int:
+        """Return the error code."""
+        return self.error
+
+    def Is_cancelled(self) -> bool:
+        """Return whether a `Cancel` has succeeded."""
+        return self.cancelled
+
+    def Set_cancelled(self, flag: bool) -> None:
+        """Set what `Is_cancelled` returns."""
+        self.cancelled = bool(flag)
+
+    def Set_elements(self, datatype: Datatype, count: int) -> None:
+        """Set what `Get_elements` returns."""
+        self.count = count * layout_of(datatype).dtype.itemsize
+
+    def Get_count(self, datatype: Datatype = CONSTANTS["BYTE"]) -> int:
+        """Return the message's size in copies of `datatype`."""
+        return self._in_units_of(layout_of(datatype).size)
+
+    def Get_elements(self, datatype: Datatype) -> int:
+        """Return the message's size in the basic elements of `datatype`."""
+        if layout_of(datatype).is_mixed:
+            unsupported("Get_elements of a mixed struct")
+        return self._in_units_of(layout_of(datatype).dtype.itemsize)
+
+    def _in_units_of(self, nbytes: int) -> int:
+        count, remainder = divmod(self.count, nbytes) if nbytes else (0, 0)
         return UNDEFINED if remainder else count
 
-    Get_elements = Get_count
+
+def require_status(status: object) -> None:
+    """Raise a TypeError unless the argument is a `Status` or None."""
+    if not (status is None or isinstance(status, Status)):
+        require_simulated(status)
+        raise TypeError(f"status must be an MPI.Status or None, got {type(status).__name__}")
 
 
-class Operation:
+def fill(status: Status | None, envelope: tuple[int, int, int], is_cancelled: bool = False) -> None:
+    """Write a message's source, tag and bytes into `status`, if there is one."""
+    if status is not None:
+        status.source, status.tag, status.count = envelope
+        status.cancelled = is_cancelled
+        status.error = 0
+
+
+class Polled:
+    """Something that calls such as `Test` ask for. MPI may take its time, so the first answers can be no."""
+
+    _misses: int | None = None
+
+    def is_seen(self, rank: Rank, is_there: bool) -> bool:
+        """Return the answer to a poll by `rank`."""
+        world = rank.world
+        if world.is_prompt or (world.luck and not is_there):
+            return is_there
+        if self._misses is None:
+            self._misses = world.luck.choice((0, 0, 1, 4)) if world.luck else 1
+        if not self._misses:
+            return is_there
+        self._misses -= 1
+        world.progress += 1  # or a rank that misses many requests in a row would count as blocked
+        return False
+
+
+class _InUse:
+    """The memory that the nonblocking operations of a rank send from and receive into."""
+
+    def __init__(self) -> None:
+        self.reads = RegionIndex()
+        self.writes = RegionIndex()
+
+
+class Operation(Polled):
     """A send, a receive or a rank's part in a collective, from its start until the rank completes it.
 
     Args:
         call: The name of the call that starts it.
         details: What follows that name in a report, such as "to rank 1, tag 0".
-        reads: The arrays that it sends.
-        writes: The arrays that it receives into.
+        reads: The regions that it sends.
+        writes: The regions that it receives into.
 
     Attributes:
         sent: What `reads` held at the start.
@@ -71,11 +149,11 @@ class Operation:
 
     can_complete = False
     has_peer = True
-    was_polled = False
-    envelope = ANY_SOURCE, ANY_TAG, 0
+    is_cancelled = False
+    envelope = NO_ENVELOPE
     deliver: Callable[[], Any] | None = None
 
-    def __init__(self, call: str, details: str, reads: Sequence[NDArray] = (), writes: Sequence[NDArray] = ()) -> None:
+    def __init__(self, call: str, details: str, reads: Sequence[Region] = (), writes: Sequence[Region] = ()) -> None:
         self.rank = rank = current()
         self.call = call
         self.place = place_in(sys._getframe(1))
@@ -84,28 +162,46 @@ class Operation:
         self._writes = writes
         self._earlier: list[NDArray] | None = None  # what `writes` held, once the program may touch the buffers
         rank.begin_operation()
-        for other in rank.open:
-            if overlap(writes, other._reads) or overlap([*reads, *writes], other._writes):
-                self._refuse_overlap(other)
+        self._in_use = in_use = rank.state(_InUse)
+        if other := in_use.writes.owner_of(writes) or in_use.writes.owner_of(reads) or in_use.reads.owner_of(writes):
+            text = f"passes a buffer to {call} at {self.place} that its {other}, of {other.place}, is still using"
+            rank.fail(f"overlap {self.place}", f"{rank} {text}")
         self.sent = [array.copy() for array in reads]
         rank.open[self] = None
 
     def __str__(self) -> str:
         return f"{self.call} {self._details}".strip()
 
-    def _refuse_overlap(self, other: Operation) -> None:
-        if (self.call, self.place) == (other.call, other.place) and other._earlier is None:
+    def require_apart(self, send: Operation) -> None:
+        """End the call with a fault if this receive overlaps the `send` of the same call."""
+        if overlap(self._writes, send._reads):
             text = f"passes overlapping buffers to {self.call} at {self.place}; receive into another array"
-        else:
-            text = f"passes a buffer to {self.call} at {self.place} that its {other}, of {other.place}, is still using"
-        self.rank.fail(f"overlap {self.place}", f"{self.rank} {text}")
+            self.rank.fail(f"overlap {self.place}", f"{self.rank} {text}")
 
     def leave_pending(self) -> None:
         """Return to the program. Until the completion, what it is to receive is undefined."""
-        self._earlier = [array.copy() for array in self._writes]
-        for array in self._writes:
+        self.rank.world.count_pending(sum(region.nbytes for region in self._writes))
+        self._in_use.reads.add(self, self._reads)
+        self._in_use.writes.add(self, self._writes)
+        self._earlier = [region.copy() for region in self._writes]
+        self._poisoned = [array.copy() for array in self._earlier]
+        for region, array in zip(self._writes, self._poisoned, strict=True):
             poison(array, f"the buffer of the {self.call} at {self.place} is read before a Wait has completed it")
-        self._poisoned = [array.copy() for array in self._writes]
+            region[...] = array
+
+    def close(self) -> None:
+        """Give the buffers back to the program."""
+        del self.rank.open[self]
+        if self._earlier is not None:
+            self.rank.world.count_pending(-sum(array.nbytes for array in self._earlier))
+            self._in_use.reads.discard(self)
+            self._in_use.writes.discard(self)
+
+    def cancel(self) -> None:
+        """Try to cancel the operation. That succeeds only for a receive, as in Open MPI."""
+
+    def free(self) -> None:
+        """Note that the program has freed the request. Unless it is a send, the operation then stays open."""
 
     def allow_completion(self) -> None:
         """Note that the other ranks have done their part."""
@@ -116,8 +212,8 @@ class Operation:
         """End the call with a fault if the program has written to one of the buffers."""
         if self._earlier is None:
             return
-        for array, kept in zip([*self._reads, *self._writes], [*self.sent, *self._poisoned], strict=True):
-            if not np.array_equal(array.view(BYTE), kept.view(BYTE)):
+        for region, kept in zip([*self._reads, *self._writes], [*self.sent, *self._poisoned], strict=True):
+            if region[...].tobytes() != kept.tobytes():
                 self.rank.fail(
                     f"touched {self.place}",
                     f"{self.rank} changes the buffer of its {self}, at {self.place}, before a Wait has completed it",
@@ -128,11 +224,10 @@ class Operation:
         world = self.rank.world
         world.progress += 1
         self.require_untouched()
-        del self.rank.open[self]
-        for array, earlier in zip(self._writes, self._earlier or (), strict=False):
-            array[...] = earlier
-        if status is not None:
-            status.source, status.tag, status.count = self.envelope
+        self.close()
+        for region, earlier in zip(self._writes, self._earlier or (), strict=False):
+            region[...] = earlier
+        fill(status, self.envelope, self.is_cancelled)
         if world.observe:
             world.observe(self, True)
         return self.deliver() if self.deliver else None
@@ -142,40 +237,72 @@ class Operation:
         self.rank.block(Wait(self.call, [self]), lambda: self.can_complete)
         return self.complete(status)
 
-    def is_seen_complete(self) -> bool:
-        """Return the answer to a poll. MPI may take its time, so the first is always no."""
-        is_first = not self.was_polled
-        self.was_polled = True
-        return self.can_complete and not is_first
+
+class _Started(list[Operation]):
+    """What a request stands for: an operation, the two of `Isendrecv`, or none while it is inactive."""
+
+    begin: Callable[[], Request] | None = None  # starts a persistent request
 
 
-class Request(Imitation):
-    """See `MPI.Request`. It holds at most one operation, or a send and a receive of `Isendrecv`."""
+class Request(Handle):
+    """See `MPI.Request`. Within the simulation, it is created from the operations that it is to complete."""
 
-    def __init__(self, *operations: Operation) -> None:
-        self._operations = operations
-        for operation in operations:
+    __slots__ = ()
+
+    def __new__(cls, request: Request | Operation | None = None, *others: Operation) -> Self:
+        """Return a copy of `request`, or a new request for operations."""
+        if not isinstance(request, Operation):
+            return super().__new__(cls, request, *others)
+        for operation in (request, *others):
             operation.leave_pending()
-
-    def __bool__(self) -> bool:
-        return bool(self._operations)
-
-    def __eq__(self, other: object) -> bool:
-        return self is other or (isinstance(other, Request) and not (self or other))
+        return cls._of(_Started((request, *others)))
 
     def _complete(self, status: Status | None) -> Any:
-        operations, self._operations = self._operations, ()
-        return [None, *(operation.complete(status) for operation in operations)][-1]
+        fill(status, NO_ENVELOPE)
+        if not (started := self._target):
+            return None
+        results = [operation.complete(status) for operation in started]
+        started.clear()
+        if not started.begin:
+            self._make_null()
+        return results[-1]
+
+    def _operations(self) -> _Started:
+        if self._target is None:
+            raise MpiError("MPI_ERR_REQUEST: the request is REQUEST_NULL, or has been completed or freed")
+        return self._target
 
     def Free(self) -> None:
         """Give up the request. That is allowed for a send, whose buffer must stay as it is until it is received."""
-        for operation in self._operations:
-            if hasattr(operation, "is_freed"):
-                operation.is_freed = True
-                del operation.rank.open[operation]
-        self._operations = ()
+        for operation in self._operations():
+            operation.free()
+        self._target.clear()
+        self._make_null()
 
-    free = Free
+    def free(self) -> None:
+        """Call `Free` unless the request is null."""
+        if self:
+            self.Free()
+
+    def Cancel(self) -> None:
+        """See `MPI.Request.Cancel`."""
+        current().world.note_race("Cancel")
+        current().linger()
+        for operation in self._operations():
+            operation.cancel()
+
+    def Get_status(self, status: Status | None = None) -> bool:
+        """Poll like `Test`, but keep the request. If it is complete, the buffers are the program's again."""
+        require_status(status)
+        if (started := self._target) and not isinstance(started[0], _Finished):
+            if _chosen("Get_status", [self], True) is None:
+                return False
+            started[:] = [*map(_Finished, started)]
+        fill(status, *((started[-1].envelope, started[-1].is_cancelled) if started else (NO_ENVELOPE, False)))
+        return True
+
+    cancel = Cancel
+    get_status = Get_status
 
     def Wait(self, status: Status | None = None) -> bool:
         """See `MPI.Request.Wait`."""
@@ -242,75 +369,136 @@ class Request(Imitation):
 
     @staticmethod
     def Waitsome(requests: Sequence[Request], statuses: list[Status] | None = None) -> list[int] | None:
-        """See `MPI.Request.Waitsome`. It completes only one request, as MPI may."""
-        return [*(_finish("Waitsome", requests, statuses) or {})] or None
+        """See `MPI.Request.Waitsome`."""
+        return _some(_finish("Waitsome", requests, statuses))[0]
+
+    @staticmethod
+    def waitsome(requests: Sequence[Request], statuses: list[Status] | None = None) -> tuple[Any, Any]:
+        """See `MPI.Request.waitsome`."""
+        return _some(_finish("waitsome", requests, statuses))
 
     @staticmethod
     def Testsome(requests: Sequence[Request], statuses: list[Status] | None = None) -> list[int] | None:
         """See `MPI.Request.Testsome`."""
-        results = _finish("Testsome", requests, statuses)
-        return [] if results is None else [*results] or None
+        return _some(_finish("Testsome", requests, statuses))[0]
+
+    @staticmethod
+    def testsome(requests: Sequence[Request], statuses: list[Status] | None = None) -> tuple[Any, Any]:
+        """See `MPI.Request.testsome`."""
+        return _some(_finish("testsome", requests, statuses))
+
+
+class _Finished(Operation):
+    """Takes the place of an operation that `Get_status` has completed, until a `Wait` or `Test` fetches its result."""
+
+    can_complete = True
+    _misses = 0
+
+    def __init__(self, operation: Operation) -> None:
+        vars(self).update(vars(operation))
+        self._result = operation.complete()
+
+    def complete(self, status: Status | None = None) -> Any:
+        fill(status, self.envelope, self.is_cancelled)
+        return self._result
 
 
 def _first(results: dict[int, Any] | None) -> tuple[int, Any]:
     return next(iter((results or {}).items()), (UNDEFINED, None))
 
 
-def _finish(
-    call: str, requests: Sequence[Request], statuses: Status | list[Status] | None, is_all: bool = False
-) -> dict[int, Any] | None:
-    """Complete all `requests` or any one, and return their objects by index. A poll that fails returns None."""
+def _some(results: dict[int, Any] | None) -> tuple[list[int] | None, list[Any] | None]:
+    if results is None:
+        return [], []
+    return ([*results], [*results.values()]) if results else (None, None)
+
+
+def _chosen(call: str, requests: Sequence[Request], is_all: bool) -> Sequence[int] | None:
+    """Wait or poll, and return the indices of the requests that the call completes. A poll that fails returns None."""
     rank = current()
-    if not all(isinstance(requests[index], Request) for index in range(len(requests))):
-        raise TypeError(f"{call} takes only requests, which nonblocking calls return")
-    active = {index: request._operations for index, request in enumerate(requests) if request._operations}
-    is_poll = call.lower().startswith("test")
+    world = rank.world
+    is_poll = not call.lower().startswith("wait")
     if is_poll or not is_all:
-        rank.world.note_race(call)
+        world.note_race(call)
+        rank.linger()
 
-    def completable(is_done: Callable[[Operation], bool]) -> list[int]:
-        return [index for index, operations in active.items() if all([*map(is_done, operations)])]
+    def completable() -> list[int]:
+        return [
+            index
+            for index, request in enumerate(requests)
+            if (started := request._target) and started[0].can_complete and started[-1].can_complete
+        ]
 
-    def can_end() -> bool:
-        return len(completable(lambda operation: operation.can_complete)) >= needed
+    def operations() -> list[Operation]:
+        return [operation for request in requests for operation in request._target or ()]
 
-    needed = len(active) if is_all else min(1, len(active))
-    operations = [operation for group in active.values() for operation in group]
-    if is_poll and len(completable(Operation.is_seen_complete)) < needed:
-        rank.note_failed_poll(Wait(f"a loop of {call}", sorted(operations, key=lambda each: each.can_complete)))
-        return None
-    if is_all:  # one by one, which spares a rank with many requests a search at each message
-        for operation in operations:
+    if is_poll:
+        unseen = [operation for operation in operations() if not operation.is_seen(rank, operation.can_complete)]
+        hidden = {*unseen}
+        ready = [index for index in completable() if hidden.isdisjoint(requests[index]._target)]
+        if unseen and (is_all or not ready):
+            rank.note_failed_poll(Wait(f"a loop of {call}", sorted(unseen, key=lambda each: each.can_complete)))
+            return None
+    elif is_all:  # one by one, which spares a rank with many requests a search at each message
+        for operation in operations():
             rank.block(Wait(call, [operation]), lambda: operation.can_complete)  # noqa: B023, it is called at once
-        chosen = [*range(len(requests))]
-    else:
-        rank.block(Wait(call, operations), can_end)
-        chosen = completable(lambda operation: operation.can_complete)
-        chosen = rank.world.luck.sample(chosen, needed) if rank.world.luck else chosen[-1:]
+    elif not (ready := completable()) and (waiting := operations()):
+        rank.block(Wait(call, waiting), lambda: bool(completable()))
+        rank.linger()
+        ready = completable()
+    if is_all:
+        return range(len(requests))
+    most = len(ready) if call.endswith("some") else min(1, len(ready))
+    if world.luck and ready:
+        return sorted(world.luck.sample(ready, most if world.is_prompt else world.luck.randint(1, most)))
+    return ready[:most] if world.is_prompt else ready[-max(1, most // 2) :]
+
+
+def _finish(call: str, requests: Sequence[Request], statuses: Any, is_all: bool = False) -> dict[int, Any] | None:
+    """Complete all `requests` or some, and return their objects by index. A poll that fails returns None."""
+    if type(requests) is not list:
+        requests = [requests[index] for index in range(len(requests))]
+    if not all(map(isinstance, requests, repeat(Request))):
+        raise TypeError(f"{call} takes only requests, which nonblocking calls return")
+    has_many = statuses is not None and call.endswith(("all", "some"))
+    for status in statuses if has_many else [statuses]:
+        require_status(status)
+    if (chosen := _chosen(call, requests, is_all)) is None:
+        return None
+    if not has_many:
+        fill(statuses, NO_ENVELOPE)
+        return {index: requests[index]._complete(statuses) for index in chosen}
     if isinstance(statuses, list):
         statuses += [Status() for _ in chosen[len(statuses) :]]
-    filled = statuses if isinstance(statuses, list) else [statuses] * len(chosen)
+    filled = [*statuses, *[None] * len(chosen)]
     return {index: requests[index]._complete(status) for index, status in zip(chosen, filled, strict=False)}
 
 
 class Prequest(Request):
-    """See `MPI.Prequest`. Each `Start` calls `begin`."""
+    """See `MPI.Prequest`. Within the simulation, it is created from the function that each `Start` calls."""
 
-    def __init__(self, begin: Callable[[], Request]) -> None:
-        super().__init__()
-        self._begin = begin
+    __slots__ = ()
 
-    def __bool__(self) -> bool:
-        return True
+    def __new__(cls, request: Request | Callable[[], Request] | None = None) -> Self:
+        """Return a copy of `request`, or a new inactive request."""
+        if request is None or not callable(request):
+            return super().__new__(cls, request)
+        started = _Started()
+        started.begin = request
+        return cls._of(started)
 
     def Start(self) -> None:
         """See `MPI.Prequest.Start`."""
-        if self._operations:
+        started = self._operations()
+        if started or not started.begin:
             raise MpiError("MPI_ERR_REQUEST: the request is still active")
-        self._operations = self._begin()._operations
+        started += started.begin()._target
 
     @staticmethod
     def Startall(requests: Sequence[Prequest]) -> None:
         """See `MPI.Prequest.Startall`."""
-        for request in requests:
-            request.Start()
+        for index in range(len(requests)):
+            Prequest.Start(requests[index])
+
+
+CONSTANTS["REQUEST_NULL"] = Request()

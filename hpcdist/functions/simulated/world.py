@@ -13,7 +13,8 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, NoReturn, Protocol
+from contextlib import suppress
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
 
 from hpcdist.functions.places import place_in, place_of
 from hpcdist.functions.simulated.rank_modules import RankModules
@@ -23,10 +24,14 @@ LISTED_RANKS = 8  # in the report of a deadlock
 # Failed polls after each of which the other ranks get a turn; later they get one ever more rarely.
 ROUND_ROBIN_POLLS = 8
 MOST_NBYTES = 1 << 30  # in the messages of one call, which may all be in memory at once
+MOST_OPEN = 20_000  # operations of one rank
+OPERATIONS_PER_MESSAGE = 3  # its send, its receive, and one without a peer
+SECONDS_PER_MESSAGE = 3e-4  # of processor time, by which the limit on messages also bounds a whole call
 IDLE_SECONDS = 30.0  # without a message or any use of the processor, after which a function is given up
 IMPORT_SECONDS = 300.0
 
 _LOCAL = threading.local()
+_State = TypeVar("_State")
 
 
 class NoVerdictError(ValueError):
@@ -115,9 +120,16 @@ class Rank:
         self.has_returned = False
         self.progress_seen = -1
         self._failed_polls = 0
+        self._states: dict[object, Any] = {}
 
     def __str__(self) -> str:
         return f"rank {self.number}"
+
+    def state(self, kind: Callable[[], _State], key: object = None) -> _State:
+        """Return this rank's object of a `kind` for `key`. It is created at its first use."""
+        if (kind, key) not in self._states:
+            self._states[kind, key] = kind()
+        return self._states[kind, key]
 
     def fail(self, kind: str, *lines: str) -> NoReturn:
         """End the call with a fault."""
@@ -158,8 +170,20 @@ class Rank:
         if world.outcome:
             raise Stop
         world.progress += 1
+        world.operations += 1
+        if len(self.open) >= MOST_OPEN:
+            world.give_up(f"{MOST_OPEN:,} open requests on a rank")
+        if world.operations > OPERATIONS_PER_MESSAGE * world.limits.messages:
+            world.give_up(f"{OPERATIONS_PER_MESSAGE * world.limits.messages:,} sends and receives")
         if world.luck:
             world.make_ready(self)
+            self._hand_over()
+
+    def linger(self) -> None:
+        """In a random run, perhaps let the other ranks get as far as they can, so that more messages are there."""
+        world = self.world
+        if world.luck and self.progress_seen != world.progress and (world.is_prompt or world.luck.random() < 0.5):
+            world.polling.append(self)
             self._hand_over()
 
     def _hand_over(self) -> None:
@@ -205,8 +229,9 @@ class World:
     Attributes:
         nodes: The node of each rank.
         outcome: What has ended the present call early, if anything.
-        luck: In a random run, it decides the order of the ranks, and which sends are buffered.
+        luck: In a random run, it draws the order of the ranks, and each choice that the standard leaves open.
         buffered_share: The probability that a standard send is buffered.
+        is_prompt: Whether messages arrive at once, no poll misses one, and `Waitsome` returns all that it can.
         race: The first call whose result can depend on timing, with its place, or "".
         asks_for_nodes: Whether the code has asked where its ranks are.
         remarks: What is legal on some libraries only, by kind. Each is a clause for the verdict.
@@ -226,15 +251,16 @@ class World:
         self.outcome: Fault | NoVerdictError | None = None
         self.luck: random.Random | None = None
         self.buffered_share = 0.0
+        self.is_prompt = False
         self.race = ""
         self.asks_for_nodes = False
         self.remarks: dict[str, str] = {}
         self.unfreed: dict[object, str] = {}
         self.observe: Callable[[Any, bool], None] | None = None
-        self.messages = self.nbytes = self.progress = 0
+        self.messages = self.nbytes = self.operations = self.progress = self._pending_nbytes = 0
         self.polling: deque[Rank] = deque()
         self.stalled: list[Rank] = []
-        self._ready: list[tuple[float, int]] = []
+        self._ready: list[tuple[float, int, Rank | Callable[[], None]]] = []
         self._tickets = itertools.count()
         self._priorities: list[float] = []
         self._active = self.ranks[0]
@@ -242,11 +268,17 @@ class World:
         self._main_turn = threading.Lock()
         self._main_turn.acquire()
 
-    def randomize(self, seed: int) -> None:
-        """Make the following calls random. With an odd seed, some ranks are always ahead of others."""
-        self.luck = luck = random.Random(seed)
-        self.buffered_share = (1.0, 1.0, 0.5, 0.0)[seed // 2 % 4]
-        self._priorities = [luck.random() for _ in self.ranks] if seed % 2 else []
+    def randomize(self, seed: int | None) -> None:
+        """Make the following calls random, or with None plain again. With an odd seed, some ranks are always ahead."""
+        self.luck = None
+        self.buffered_share = 0.0
+        self.is_prompt = False
+        self._priorities = []
+        if seed is not None:
+            self.luck = luck = random.Random(seed)
+            self.buffered_share = (1.0, 1.0, 0.5, 0.0)[seed // 2 % 4]
+            self.is_prompt = seed % 3 == 1
+            self._priorities = [luck.random() for _ in self.ranks] if seed % 2 else []
 
     def note_race(self, call: str) -> None:
         """Note that the result of the present `call` can depend on timing."""
@@ -258,9 +290,19 @@ class World:
         self.nbytes += nbytes
         if self.messages > self.limits.messages or self.nbytes > MOST_NBYTES:
             amount = f"{format_bytes(MOST_NBYTES)} of" if self.nbytes > MOST_NBYTES else f"{self.limits.messages:,}"
-            where = f"{self._active} is at {place_in(sys._getframe())}"
-            self.end(UnendingError(f"it has not ended within the limit of {amount} messages; {where}"))
-            raise Stop
+            self.give_up(f"{amount} messages")
+
+    def count_pending(self, nbytes: int) -> None:
+        """Count bytes that nonblocking calls are to receive. Each is held three times."""
+        self._pending_nbytes += nbytes
+        if self._pending_nbytes > MOST_NBYTES // 2:
+            self.give_up(f"{format_bytes(MOST_NBYTES // 2)} in open receives")
+
+    def give_up(self, limit: str) -> NoReturn:
+        """End a call that has exceeded a `limit`."""
+        where = f"{self._active} is at {place_in(sys._getframe())}"
+        self.end(UnendingError(f"it has not ended within the limit of {limit}; {where}"))
+        raise Stop
 
     def end(self, outcome: Fault | NoVerdictError) -> None:
         """End the call early, unless that has happened already."""
@@ -272,17 +314,28 @@ class World:
             key = self._priorities[rank.number]
         else:
             key = self.luck.random() if self.luck else next(self._tickets)
-        heapq.heappush(self._ready, (key, rank.number))
+        heapq.heappush(self._ready, (key, next(self._tickets), rank))
+
+    def transmit(self, arrive: Callable[[], None]) -> None:
+        """Let a message `arrive`. In a random run, that may happen only when no rank can continue without it."""
+        if self.luck and not self.is_prompt and self.luck.random() < 0.5:
+            heapq.heappush(self._ready, (2 * self.luck.random(), next(self._tickets), arrive))
+        else:
+            arrive()
 
     def pass_turn(self) -> None:
         """Let the next rank run, or else the main thread."""
+        while self._ready and not self.outcome and callable(arrive := self._ready[0][2]):
+            heapq.heappop(self._ready)
+            with suppress(Stop):  # the fault is the outcome
+                arrive()
         if not (self._ready or self.polling):
             self.polling += [rank for rank in self.stalled if rank.progress_seen != self.progress]
             self.stalled = [rank for rank in self.stalled if rank.progress_seen == self.progress]
         if self.outcome or not (self._ready or self.polling):
             self._main_turn.release()
             return
-        self._active = self.ranks[heapq.heappop(self._ready)[1]] if self._ready else self.polling.popleft()
+        self._active = cast(Rank, heapq.heappop(self._ready)[2]) if self._ready else self.polling.popleft()
         self._active.turn.release()
 
     def call(self, body: Callable[[Rank], None]) -> Fault | None:
@@ -292,7 +345,7 @@ class World:
             NoVerdictError: It makes a call that is not simulated, or does not end.
         """
         World.running = self
-        self.messages = self.nbytes = 0
+        self.messages = self.nbytes = self.operations = 0
         self._threads = [threading.Thread(target=rank.run, args=[body], daemon=True) for rank in self.ranks]
         for rank, thread in zip(self.ranks, self._threads, strict=True):
             rank.has_returned = False
@@ -315,6 +368,8 @@ class World:
         """Wait in the main thread, and interrupt a rank that computes or sleeps for too long."""
         progress = None
         is_interrupted = False
+        most_seconds = self.limits.seconds + SECONDS_PER_MESSAGE * self.limits.messages
+        deadline = time.process_time() + most_seconds
         while True:
             faulthandler.dump_traceback_later(IDLE_SECONDS, exit=True)  # for a loop in C that keeps the GIL
             if progress != self.progress:
@@ -328,8 +383,12 @@ class World:
             waited = time.monotonic() - began
             if frame and any("importlib" in caller.f_code.co_filename for caller, _ in traceback.walk_stack(frame)):
                 is_late = waited > IMPORT_SECONDS
+                deadline += 0.5
             else:
                 is_late = waited > IDLE_SECONDS or time.process_time() - began_computing > self.limits.seconds
+            if time.process_time() > deadline:  # the ranks stop at their next operation
+                where = f"{self._active} is at {place_in(frame)}"
+                self.end(UnendingError(f"it has not ended within the limit of {most_seconds:.0f} s; {where}"))
             if is_late and progress == self.progress:
                 where = f"{self._active} has been at {place_in(frame)} for {waited:.0f} s without a message"
                 if is_interrupted:
