@@ -17,6 +17,7 @@ import numpy as np
 
 from hpcdist.collectives.library import thread_for_mpi
 from hpcdist.device.accelerator import Accelerator, Event, use_rank_gpu
+from hpcdist.functions.deadlocks import FUNCTION_WATCH
 from hpcdist.functions.sleeping import SLEEPER, SleepingComm, complete
 from hpcdist.kernels.float_mode import in_present_mode
 from hpcdist.mpi.comm_cache import CommCache
@@ -63,10 +64,12 @@ class ExplicitThread:
         """Block until a call has ended, and raise its error. Meanwhile, the thread no longer sleeps."""
         self._partners.in_background = False
         self._is_awaited.set()
+        FUNCTION_WATCH.awaited = self._thread.ident
         try:
             with RECORDER.span("waiting for a plan", Kind.WAIT):
                 outcome.result()
         finally:
+            FUNCTION_WATCH.awaited = None
             self._is_awaited.clear()
             self._partners.in_background = True
 

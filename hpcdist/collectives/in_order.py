@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING, TypeVar
 
+from hpcdist.algorithms.custom import is_own_function
 from hpcdist.algorithms.table import EXPLICIT_CODE, LIBRARY, ONE_KERNEL, family_of
 
 if TYPE_CHECKING:
@@ -52,10 +53,12 @@ def _runs(plans: Sequence[Plan], kind: type[Run]) -> list[Run]:
 
 
 def _explicit_in_order(plans: Sequence[Plan]) -> Overlap:
-    from hpcdist.collectives.explicit_code import ExplicitRun, share_one_thread
+    from hpcdist.collectives.explicit_code import ExplicitRun, check_buckets, share_one_thread
 
     first = plans[0]
     runs = _runs(plans, ExplicitRun)
+    if runs and is_own_function(first.algorithm):
+        check_buckets(first.collective.transport, first.algorithm, runs)
     if len(runs) > 1 and share_one_thread(first.collective.transport, first.algorithm, first.accelerator, runs):
         return Overlap.OWN_THREAD
     return Overlap.NONE

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import ast
 import linecache
+import re
 import sys
+import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dis import get_instructions
@@ -17,6 +20,17 @@ from mpi4py import MPI
 from hpcdist.functions.places import is_users_file
 
 MOST_EVENTS = 200_000  # instructions that are traced, so that a loop over the elements is not slowed for long
+POLLS = re.compile(r"[Tt]est(any|all|some)?|[Ii]m?probe|Get_status")
+IDLE_CALLS = ("sleep", "all", "any", "len")  # that a loop may make which only polls
+
+Observer = Callable[[FrameType, str, list[Any]], object]
+
+
+class _Tracing(threading.local):
+    observers: tuple[Observer, ...] = ()
+
+
+_TRACING = _Tracing()
 
 
 @cache
@@ -65,8 +79,30 @@ def is_at_mpi_call(frame: FrameType) -> bool:
     return False
 
 
+@cache
+def _polling_loops(file: str) -> list[range]:
+    """Return the lines of each `while` loop in `file` that does nothing but poll MPI."""
+    loops = []
+    with suppress(SyntaxError):
+        for loop in ast.walk(ast.parse("".join(linecache.getlines(file)))):
+            if isinstance(loop, ast.While):
+                callees = [node.func for node in ast.walk(loop) if isinstance(node, ast.Call)]
+                names = {ast.unparse(callee).rpartition(".")[2] for callee in callees}.difference(IDLE_CALLS)
+                if names and all(map(POLLS.fullmatch, names)):
+                    loops.append(range(loop.lineno, (loop.end_lineno or 0) + 1))
+    return loops
+
+
+def polling_loop_at(innermost: FrameType) -> tuple[int, range] | None:
+    """Return the frame's identity and the loop's lines, if the user's innermost code is a loop that only polls MPI."""
+    for frame, line in traceback.walk_stack(innermost):
+        if is_users_file(file := frame.f_code.co_filename):
+            return next(((id(frame), loop) for loop in _polling_loops(file) if line in loop), None)
+    return None
+
+
 @contextmanager
-def before_mpi_calls(observe: Callable[[FrameType, str, list[Any]], object]) -> Iterator[None]:
+def before_mpi_calls(observe: Observer) -> Iterator[None]:
     """Trace the user's files in this thread, which is slow, and call `observe` before they call mpi4py or hpcdist.
 
     It gets the frame, the callee's name, and those of the callee's object and arguments that need no call to evaluate.
@@ -85,13 +121,17 @@ def before_mpi_calls(observe: Callable[[FrameType, str, list[Any]], object]) -> 
             callee = _value_of(call.func, frame)
             if _package_of(callee) in ("mpi4py", "hpcdist"):
                 arguments = [_value_of(node, frame) for node in (*call.args, *(each.value for each in call.keywords))]
-                observe(frame, getattr(callee, "__name__", ""), [getattr(callee, "__self__", None), *arguments])
+                for each in (*outer, observe):
+                    each(frame, getattr(callee, "__name__", ""), [getattr(callee, "__self__", None), *arguments])
         return trace
 
     before = sys.gettrace()
+    outer = _TRACING.observers
+    _TRACING.observers = (*outer, observe)
     sys._getframe().f_trace_opcodes = True  # or else Python 3.12 reports no instructions
     sys.settrace(trace)
     try:
         yield
     finally:
         sys.settrace(before)
+        _TRACING.observers = outer

@@ -32,9 +32,18 @@ LOCAL_CALLS = re.compile(r"Get_|Set_|Is_|Compare|Abort|Create_group|[Ii]probe|py
 OTHERS_ARE_IDLE = ContextVar("the other ranks of the job are idle", default=False)
 REFUSED_TYPE = re.compile(r"dtype|data ?type|format|DLPack|MPI_ERR_OP|MPI_Op")  # in an error of mpi4py or MPI
 
+REACHING_OUT: set[str] = set()  # the functions that have communicated with ranks outside of their communicator
+UNRETURNED: set[str] = set()  # the function that `together` is calling, and those that have left ranks waiting
+
 
 class WrongFunctionError(ArgumentError):
     """A user's function has raised an exception, or has failed the check against a known sum."""
+
+
+class WrongSumsError(WrongFunctionError):
+    """A user's function has returned on all ranks, with `wrong` sums on one of them."""
+
+    wrong = 1
 
 
 class NeedsAllRanksError(ArgumentError):
@@ -67,12 +76,15 @@ def only_within(comm: MPI.Intracomm, name: str) -> AbstractContextManager[None]:
     def observe(frame: FrameType, call: str, operands: list[Any]) -> None:
         used = [each for each in operands if isinstance(each, MPI.Comm) and each and not LOCAL_CALLS.match(call)]
         if any(MPI.UNDEFINED in ranks_in(comm, each) for each in used):
+            if not OTHERS_ARE_IDLE.get():
+                REACHING_OUT.add(name)
+                return
             raise _ForeignCall(
                 f"{name} communicates on MPI.COMM_WORLD at {place_in(frame)}, so it cannot run on {comm.size} of the "
                 f"job's {MPI.COMM_WORLD.size} ranks; use only the communicator that it is given"
             )
 
-    return before_mpi_calls(observe) if OTHERS_ARE_IDLE.get() else nullcontext()
+    return before_mpi_calls(observe) if comm.size < MPI.COMM_WORLD.size else nullcontext()
 
 
 def together(comm: MPI.Intracomm, name: str, work: Callable[[], T]) -> T:
@@ -85,6 +97,7 @@ def together(comm: MPI.Intracomm, name: str, work: Callable[[], T]) -> T:
     """
     began = monotonic()
     failure = None
+    UNRETURNED.add(name)
     try:
         result = work()
     except (FunctionError, _ForeignCall) as error:
@@ -98,6 +111,7 @@ def together(comm: MPI.Intracomm, name: str, work: Callable[[], T]) -> T:
             if not all_returned.Test():
                 raise FunctionError(f"rank {comm.rank} leaves other ranks waiting: {failure}") from failure
         all_returned.Wait()  # without sleeping, because a slower rank's timed call may need this one's progress
+    UNRETURNED.discard(name)
     if is_fine[0]:
         return result
     failures = comm.allgather(failure and (isinstance(failure, _ForeignCall), str(failure)))

@@ -6,7 +6,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from hpcdist.algorithms.custom import EXPLICIT
+from hpcdist.algorithms.custom import EXPLICIT, is_supported
+from hpcdist.util.sizes import plural
 from hpcdist.util.user_code import load_function
 
 Function = Callable[[Any, Any], Any]  # of (comm, buffer)
@@ -32,6 +33,13 @@ def load_own_function(name: str) -> Function:
     return function
 
 
+def why_unsupported(name: str, size: int) -> str:
+    """Return the reason if a user's function declares its rank counts, and `size` is not among them, or else ""."""
+    if is_supported(load_own_function(name), size):
+        return ""
+    return f"{name} does not support {plural(size, 'rank')}, as it declares with @supports"
+
+
 def is_lossy(name: str) -> bool:
-    """Return whether a user's function declares that it rounds fractions on purpose."""
+    """Return whether a user's function declares that it loses digits on purpose."""
     return getattr(load_own_function(name), "lossy", False) is True

@@ -309,10 +309,15 @@ class OutOfBand:
         return deadlock.find_deadlock(self._rank, own, known, ask_all)
 
     def deadlocked(self, ranks: Collection[int], seconds: float) -> str:
-        """Return where `ranks` are if each has been in one MPI call for `seconds`, some in a user's function, or ""."""
+        """Return where `ranks` are if each has ended or been in one wait for `seconds`, or else "".
+
+        Only the first of the ranks that are in a user's function gets an answer.
+        """
         states = self._states_by_host([peer for rank, peer in sorted(self.known.items()) if rank in ranks])
-        stuck = [state for state in states.values() if state.seconds_in_mpi >= seconds]
-        return verdict(states, {}) if len(stuck) == len(ranks) and any(state.advice for state in stuck) else ""
+        waiting = {peer: state for peer, state in states.items() if state.seconds_in_mpi >= seconds}
+        ended = sum(state.kind == FINISHED for state in states.values())
+        first = min((peer.rank for peer, state in waiting.items() if state.advice), default=None)
+        return verdict(waiting, {}) if len(waiting) + ended == len(ranks) and first == self._rank else ""
 
     def _states_by_host(self, peers: Sequence[Peer]) -> dict[Peer, State]:
         states = dict.fromkeys(peers, State(UNKNOWN))

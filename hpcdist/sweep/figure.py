@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
-from hpcdist.algorithms.custom import MAIN, is_explicit
+from hpcdist.algorithms.custom import MAIN, is_explicit, is_own_function
 from hpcdist.device.paths import AWARE, HOST, STAGED
 from hpcdist.sweep import tune
 from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
@@ -72,8 +72,9 @@ def write(
     Returns:
         A comment line for each requested plot that has no data and was skipped.
     """
-    shown = compared(records)
-    notes = []
+    wrong = {row.algorithm for row in records if row.wrong and is_own_function(row.algorithm)}
+    shown = compared([row for row in records if row.algorithm not in wrong])
+    notes = [f"# note: the figures leave out {name}, which is WRONG" for name in sorted(wrong)]
     for path, draw, found, lacking in (
         (over_links, busbw, [record for record in shown if record.busbw], "the bus bandwidth of a single rank is 0"),
         (over_library, ratios, leading(shown), "it needs results of both hpcdist and the MPI library"),
@@ -83,7 +84,9 @@ def write(
                 draw(found, gpus, styles_of(row.algorithm for row in records)), figure_paths(path), bbox_inches="tight"
             )
         elif path:
-            notes.append(f"# note: {path} was not written because {lacking}")
+            notes.append(f"# note: {path} was not written because {lacking if shown else 'no result is right'}")
+            for stale in figure_paths(path) if wrong else ():  # drawn before the function had failed
+                stale.unlink(missing_ok=True)
     return notes
 
 

@@ -8,13 +8,17 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import custom
 from hpcdist.collectives.explicit_code import functions_of
+from hpcdist.functions.loading import why_unsupported
 from hpcdist.mpi.collective_errors import agree
+from hpcdist.mpi.deadlock import SLOWEST_MEMORY, SLOWEST_NETWORK
+from hpcdist.simulate.cost import Model
 from hpcdist.sweep.memory import sample_program
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.timing import SamplingBudget
 
 GRACE = 10.0  # seconds by which the minimum number of calls may exceed the time limit, so slow links get measured
+SLOWER = 20  # times a whole buffer from each rank in turn, which is the most that a correct call should wait for
 
 
 def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Options) -> None:
@@ -27,6 +31,8 @@ def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Opti
     try:
         for name in options.explicit:
             functions_of(name)
+            if custom.is_own_function(name):
+                why_unsupported(name, comm.size)  # the declaration may fail
         for name in options.with_messages:
             if custom.is_custom(name):
                 custom.verified(name, comm.size, topology)
@@ -34,6 +40,12 @@ def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Opti
     except ValueError as error:
         problem = str(error)
     agree(comm, problem is None, problem or "")
+
+
+def longest_wait(model: Model, nbytes: int, ranks: int, nodes: int) -> float:
+    """Return the seconds for which a correct function may wait. The model may have missed a slow link."""
+    fitted = SLOWER * ranks * (model.alpha + nbytes * model.beta)
+    return fitted + nbytes / (SLOWEST_MEMORY if nodes == 1 else SLOWEST_NETWORK)
 
 
 def extrapolate_seconds(records: Iterable[Record], nbytes: int) -> float:

@@ -31,7 +31,7 @@ from hpcdist.algorithms.uses import Reduction
 from hpcdist.collectives import calls
 from hpcdist.collectives.arguments import Arguments, validated_for_plan
 from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.explicit_code import ExplicitRun, functions_of, guarded_call, trial
+from hpcdist.collectives.explicit_code import ExplicitRun, functions_of, guarded_call, trial, trial_for
 from hpcdist.collectives.library import LibraryRun
 from hpcdist.collectives.plan import Plan
 from hpcdist.collectives.signature import Signature
@@ -40,8 +40,9 @@ from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, ENVIRONMENT, HOST, STAGED, asked_for
 from hpcdist.errors import AgreedError
-from hpcdist.functions.failures import NeedsAllRanksError, WrongFunctionError
-from hpcdist.functions.known_sums import explain
+from hpcdist.functions.failures import NeedsAllRanksError, WrongFunctionError, WrongSumsError
+from hpcdist.functions.known_sums import Trial, check_call, check_sums, explain
+from hpcdist.functions.loading import is_lossy
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.sweep import baselines, pingpong
@@ -95,7 +96,7 @@ class Case:
     plan: Any = None
     segment_nbytes: int | None = None
     chosen: Callable[[], AbstractContextManager[object]] = nullcontext
-    bad: Mismatch | None = None
+    bad: Mismatch | WrongSumsError | None = None
     samples: int = 0
     iterations: int = 0
     times: list[float] = field(default_factory=list)
@@ -120,6 +121,11 @@ class Case:
         if self.own_comm:
             self.own_comm.Free()
         self.call = _closed
+
+    def fail(self, error: AgreedError) -> None:
+        """Note that a user's function has raised an exception."""
+        self.failure = type(error)(str(error))  # the traceback would keep the buffers alive
+        self.own_comm = None  # never freed, so that no later communicator gets its stray messages
 
     def open(self) -> None:
         """Make a closed case callable again. Collective."""
@@ -379,13 +385,33 @@ class Bench:
         """Run each of `cases`, by default all, once on the test input, and record wrong elements in its `bad`."""
         for case in self.cases if cases is None else cases:
             self._poll()
+            if is_own_function(case.algorithm):
+                self._check_function(case, partial(check_sums, self.comm, case.algorithm, self.target, self.source))
+                if case.bad or case.failure or is_lossy(case.algorithm):
+                    continue
             returned = self._run_on_test_input(case)
             case.bad = None if case.failure else gather_mismatches(self.comm, self._mismatch(case))
             if case.bad and is_own_function(case.algorithm):
-                again = partial(trial, transport_of(self.comm), case.algorithm)
+                again = trial_for(transport_of(self.comm), case.algorithm, self.target)
                 case.advice = explain(self.comm, case.algorithm, self.source, self.target, returned, again)
             if case.bad:
                 self._input = None  # the case may have overwritten it
+
+    def check_again(self, cases: Sequence[Case]) -> None:
+        """Check that the users' functions among `cases` are still right after the calls that have been timed."""
+        for case in cases:
+            if is_own_function(case.algorithm) and not case.failure:
+                check = partial(check_call, self.comm, case.algorithm, self.target, when=" after its timed calls")
+                self._check_function(case, check)
+
+    def _check_function(self, case: Case, check: Callable[[Trial], None]) -> None:
+        self._input = None
+        try:
+            check(partial(trial, transport_of(self.comm), cast("ExplicitRun", case.call)))
+        except WrongSumsError as error:
+            case.bad = error.with_traceback(None)  # that would keep the buffers alive
+        except (WrongFunctionError, NeedsAllRanksError) as error:
+            case.fail(error)
 
     def _run_on_test_input(self, case: Case) -> object:
         """Run `case` once, and return what a user's function returns."""
@@ -401,7 +427,7 @@ class Bench:
         else:
             self.buffers.fill(self.target, POISON)
         if is_own_function(case.algorithm):
-            return self._guarded(case, cast("ExplicitRun", case.call).call_for_result, None)
+            return self._guarded(case, partial(cast("ExplicitRun", case.call).call_for_result, self.target), None)
         with case.chosen():
             sample(self.comm, case.call, 1, case.finish)
         return None
@@ -414,8 +440,7 @@ class Bench:
             try:
                 return guarded_call(transport_of(self.comm), case.algorithm, work, is_first)
             except (WrongFunctionError, NeedsAllRanksError) as error:
-                case.failure = type(error)(str(error))  # the traceback would keep the buffers alive
-                case.own_comm = None  # never freed, so that no later communicator gets its stray messages
+                case.fail(error)
         return if_failed
 
     def _mismatch(self, case: Case) -> Mismatch | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_custom, is_explicit
@@ -123,12 +123,13 @@ def format_cost_model(model: dict[str, float | None]) -> str:
     return ", ".join(texts)
 
 
-def foot(records: Sequence[Record]) -> Iterator[str]:
+def foot(records: Sequence[Record], failing: Iterable[str] = ()) -> Iterator[str]:
     """Yield the footer of a sweep's output in the nccl-tests format.
 
-    Its "Out of bounds values" line counts the measurements that had a wrong result, not the wrong elements.
+    Its "Out of bounds values" line counts the measurements that had a wrong result, not the wrong elements. A
+    `failing` function without any measurement counts as one.
     """
-    failed = sum(bool(record.wrong) for record in records)
+    failed = sum(bool(record.wrong) for record in records) + len({*failing} - {row.algorithm for row in records})
     unchecked = sum(record.wrong is None for record in records)
     if failed:
         verdict = "FAILED"

@@ -8,11 +8,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import count, filterfalse
 from pathlib import Path
+from typing import cast
 
 import click
 from mpi4py import MPI
 
 from hpcdist.device import Accelerator
+from hpcdist.functions.failures import UNRETURNED
 from hpcdist.mpi.collective_errors import agree, on_root
 from hpcdist.mpi.machine import library_name
 from hpcdist.sweep.collectives import BLOCKING
@@ -25,6 +27,7 @@ from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
 from hpcdist.sweep.shared_folder import job_label
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
+from hpcdist.util.shutdown import UNFINISHED
 from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.storage import exists, matching, patiently
 
@@ -61,7 +64,7 @@ class Study:
         self._merge_notes: list[str] = []
         self._label = ""  # in the names of this job's files, if another job is using the folder
         self.results: list[Record] = []  # of this job
-        self._sweeps: dict[int, Sweep] = {}  # by their number of ranks
+        self._sweeps: list[Sweep] = []
 
     def run(self) -> int:
         """Run the sweeps until one is stopped, and return the exit code. Collective.
@@ -100,10 +103,6 @@ class Study:
             self._print_files()
         return code
 
-    def store_warning(self, measured: Record, warning: str) -> None:
-        """On rank 0, mark a result as wrong in its saved sweep and in the merged results."""
-        self._sweeps[measured.ranks].store_warning(measured, warning)
-
     def _print_files(self) -> None:
         names = [name for name in MAIN_FILES if exists(self.folder / name)]
         self._echo(f"The results are in {self.folder}: {', '.join(names)}")
@@ -131,15 +130,29 @@ class Study:
         if not options:
             return 0, True
         sweep = Sweep(comm, options, self.accelerator, self._merge)
-        if comm.rank == 0 and options.json and exists(options.json):
-            self._set_aside(options.json)
+        if self._sweeps:
+            sweep.reject(self._sweeps[-1].failed)
+        on_root(comm, partial(self._set_aside, cast("Path", options.json)))
+        UNFINISHED[self._retract_before_abort] = ""
         code = sweep.run(stop)
+        del UNFINISHED[self._retract_before_abort]
+        problem = self._retract(sweep.failed)
+        agree(comm, not problem, problem)
         self.results += sweep.results
-        self._sweeps[comm.size] = sweep
+        self._sweeps.append(sweep)
         return code, not sweep.report.interrupted
 
+    def _retract(self, failed: set[str]) -> str:
+        """Take the `failed` functions out of the earlier sweeps' comparisons. Return any error of writing that."""
+        return max((sweep.retract(failed) for sweep in self._sweeps), default="")
+
+    def _retract_before_abort(self) -> None:
+        self._retract(UNRETURNED)
+
     def _set_aside(self, path: Path) -> None:
-        """Copy an earlier sweep to another name, under which it is still merged."""
+        """Copy any earlier sweep to another name, under which it is still merged."""
+        if not exists(path):
+            return
         names = (path.with_name(path.name.replace("-", f"-earlier-{number}-", 1)) for number in count(1))
         atomic_files.write_text(next(filterfalse(exists, names)), patiently(path.read_text))
 

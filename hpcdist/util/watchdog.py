@@ -211,7 +211,7 @@ class Watchdog:
         deadlock: Callback that returns why the main thread's wait can never end, or "" if it still may.
         own_function: Callback that returns where this rank is in a user's all-reduce function and how to check that
             function, or None if it is in none.
-        seconds_in_mpi: For how long the main thread has been in one MPI call. Only a sweep counts that.
+        seconds_in_mpi: For how long this rank has been in one wait. It is counted only for users' all-reduce functions.
     """
 
     def __init__(self) -> None:

@@ -11,7 +11,6 @@ from support.train_folders import cache
 
 import hpcdist
 from hpcdist.mpi import machine
-from hpcdist.sweep import function_checks
 from hpcdist.sweep.run import Sweep
 from hpcdist.train import study_rounds
 from hpcdist.train.output.study_results import StudyResults
@@ -48,6 +47,5 @@ def test_an_average_says_that_it_does_not_run_the_library(comm, caplog, monkeypa
 @pytest.mark.parametrize(("function", "is_wrong"), [("through_host", False), ("truncates_on_the_host", True)])
 def test_a_function_is_checked_on_fractions_in_device_memory(comm, capsys, function, is_wrong):
     sweep = Sweep(comm, options(algorithms=(OWN + function,), sizes=(1024,), device="cuda", library=False), gpus.GPU)
-    assert sweep.run() == 0
-    assert function_checks.check(comm, sweep.results, gpus.GPU) != is_wrong
-    assert ("is wrong for fractions" in capsys.readouterr().out) == (is_wrong and comm.rank == 0)
+    assert sweep.run() == is_wrong
+    assert ("is wrong for fractions" in capsys.readouterr().err) == (is_wrong and comm.rank == 0)

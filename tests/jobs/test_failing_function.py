@@ -29,14 +29,19 @@ def assert_ended(done, report, code):
     assert "same calls" not in done.stderr
     assert "hpcdist verify explicit:" in done.stderr
     assert "# interrupted: only the sizes above" in done.stdout
+    assert [row["algorithm"].startswith("explicit:") for row in report["results"] if row["wrong"]] == [True]
     assert (report["interrupted"], {row["nbytes"] for row in report["results"]}) == (True, {1024})
 
 
-def test_a_deadlock_ends_the_sweep_and_names_the_line(tmp_path):
-    done, report = sweep(tmp_path, "deadlocks_when_large", HPCDIST_TIMEOUT="2")
+@pytest.mark.parametrize(
+    ("function", "comment", "outside"), [("deadlocks_when_large", "never sent", 1), ("polls_for_ever", "in vain", 0)]
+)
+def test_a_deadlock_ends_the_sweep_and_names_the_line(tmp_path, function, comment, outside):
+    done, report = sweep(tmp_path, function, HPCDIST_TIMEOUT="2")
     assert_ended(done, report, 70)
-    line = next(number for number, text in enumerate(FUNCTIONS.read_text().splitlines(), 1) if "never sent" in text)
-    assert f"failing_functions.py:{line}; rank 1: waiting outside of the function" in done.stderr
+    line = next(number for number, text in enumerate(FUNCTIONS.read_text().splitlines(), 1) if comment in text)
+    assert any(f"failing_functions.py:{each}" in done.stderr for each in range(line, line + 2 - outside))
+    assert f"rank {outside}: waiting outside of the function" in done.stderr
 
 
 def test_waiting_ranks_end_the_sweep_with_the_error(tmp_path):

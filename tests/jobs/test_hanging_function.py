@@ -1,6 +1,7 @@
-"""A function that hangs in a sweep's last check fails the job, which keeps its results."""
+"""A function that hangs in a sweep's last check fails the job, which keeps its results and ranks it nowhere."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -9,37 +10,29 @@ from support.unsafe_allreduce import RINGS
 
 from hpcdist.errors import HUNG
 
-WITH_SHORT_DEADLINE = """
-from hpcdist.cli.main import main
-from hpcdist.sweep import function_checks
-function_checks.PATIENCE = 5.0
-main()
-"""
 
-
-def sweep(folder, arguments, ranks=2):
-    launch = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", sys.executable, "-c", WITH_SHORT_DEADLINE]
+def sweep(folder, arguments):
+    launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-m", "hpcdist"]
+    usual = {name: value for name, value in os.environ.items() if not name.startswith("HPCDIST_TIMEOUT")}
     command = [*launch, *f"sweep {arguments} --samples 3".split()]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    environment = usual | {"HPCDIST_TIMEOUT": "2"}
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
-def test_the_job_ends_as_hung(tmp_path):
+def test_an_endless_loop_ends_the_job_as_hung(tmp_path):
     done = sweep(tmp_path, f"--algorithms {OWN}hangs_at_a_remainder -b 1K -e 1K --json sweep.json")
     assert done.returncode == HUNG, done.stderr
-    stored = json.loads((tmp_path / "sweep.json").read_text())
-    (warning,) = stored["warnings"]
-    assert warning in done.stdout
-    assert "it hangs, or fails on only some ranks" in warning
-    assert "on rank 1, it fails with" in warning
-    assert not stored["interrupted"]
-    assert sum(bool(row["wrong"]) for row in stored["results"]) == 1
+    assert all(words in done.stderr for words in ("hang: a rank has been", "on 255 elements", "own_allreduce.py:"))
+    assert "0 OK" not in done.stdout
+    assert sum(bool(row["wrong"]) for row in json.loads((tmp_path / "sweep.json").read_text())["results"]) == 1
 
 
-def test_a_study_stores_each_warning_with_its_sweep(tmp_path):
-    functions = f"{RINGS}never_waits,{RINGS}waits_for_all_first"
-    done = sweep(tmp_path, f"--algorithms {functions} -b 128 -e 128 --study out --ranks 2")
+def test_a_study_stores_each_finding_with_its_sweep(tmp_path):
+    functions = RINGS + "never_waits", RINGS + "waits_for_all_first"
+    done = sweep(tmp_path, f"--algorithms {','.join(functions)} -b 128 -e 128 --study out --ranks 2")
     assert done.returncode == HUNG, done.stderr
-    (head,) = json.loads((tmp_path / "out/sweep.json").read_text())["sweeps"]
-    left_open, hang = head["warnings"]
+    assert "unsafe_allreduce.py:37" in done.stderr
+    stored = json.loads((tmp_path / "out/sweep.json").read_text())
+    (left_open,) = stored["sweeps"][0]["warnings"]
     assert "never waits" in left_open
-    assert all(words in hang for words in ("unbuffered sends", "on rank 1, it stands at", "unsafe_allreduce.py:37"))
+    assert {row["algorithm"] for row in stored["results"] if row["wrong"]} == {*functions}

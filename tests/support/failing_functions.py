@@ -90,3 +90,11 @@ def repeats_one_call(comm, buffer):
     while time.monotonic() < end:
         comm.Sendrecv(sent, 0, recvbuf=received, source=0)
     comm.Allreduce(MPI.IN_PLACE, buffer)
+
+
+def polls_for_ever(comm, buffer):
+    comm.Allreduce(MPI.IN_PLACE, buffer)
+    if buffer.size > 1000 and comm.rank == 1:
+        request = comm.irecv(source=0)
+        while not request.Test():  # in vain
+            pass

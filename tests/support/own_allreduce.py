@@ -1,5 +1,7 @@
 """All-reduce functions as a user would write them, right and wrong."""
 
+import time
+
 import numpy as np
 from mpi4py import MPI
 
@@ -54,14 +56,30 @@ def drops_low_bits(comm, buffer):
 
 
 def rounds_on_purpose(comm, buffer):
-    truncates(comm, buffer)
+    step = max(float(abs(buffer).max()), 1e-30) / 127
+    buffer[:] = np.round(buffer / step) * step
+    right(comm, buffer)
 
 
 def rounds_and_drops_the_remainder(comm, buffer):
-    truncates(comm, buffer[: buffer.size // comm.size * comm.size])
+    rounds_on_purpose(comm, buffer[: buffer.size // comm.size * comm.size])
 
 
-rounds_on_purpose.lossy = rounds_and_drops_the_remainder.lossy = True
+def rounds_and_averages(comm, buffer):
+    rounds_on_purpose(comm, buffer)
+    buffer /= comm.size
+
+
+def rounds_only_what_it_receives(comm, buffer):
+    buffer += sum(each for rank, each in enumerate(comm.allgather(buffer.astype(np.float16))) if rank != comm.rank)
+
+
+def truncates_on_purpose(comm, buffer):
+    truncates(comm, buffer)
+
+
+rounds_on_purpose.lossy = rounds_and_drops_the_remainder.lossy = rounds_and_averages.lossy = True
+rounds_only_what_it_receives.lossy = truncates_on_purpose.lossy = True
 
 
 def aborts_at_a_remainder(comm, buffer):
@@ -71,7 +89,8 @@ def aborts_at_a_remainder(comm, buffer):
 
 
 def hangs_at_a_remainder(comm, buffer):
-    assert comm.rank == 0 or buffer.size % comm.size == 0
+    while buffer.size % comm.size:
+        time.sleep(0.1)
     comm.Allreduce(MPI.IN_PLACE, buffer)
 
 

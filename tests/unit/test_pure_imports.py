@@ -93,7 +93,7 @@ NEED_MPI = (
     *("sgd.loop.contents", "sgd.loop.loader_timeout", "sgd.loop.resume", "sgd.loop.variables", "sgd.loop.verification"),
     *("sgd.loop.kept", "sgd.loop.losses"),
     *("sgd.loop.torch_loader", "sgd.loop.torch_parts", "sgd.loop.torch_step"),  # they need torch
-    *("functions.call_sites", "functions.failures", "functions.known_sums"),
+    *("functions.call_sites", "functions.deadlocks", "functions.failures", "functions.known_sums"),
     *(f"functions.simulated.{name}" for name in ("__main__", "buffers", "collectives", "job", "messages", "modules")),
     *(f"functions.simulated.{name}" for name in ("recovery", "requests", "stubs", "verification")),
     *("functions.checking", "functions.recording", "functions.sleeping", "functions.stand_in", "functions.ucx_guard"),

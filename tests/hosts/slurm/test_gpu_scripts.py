@@ -228,10 +228,11 @@ def test_the_readmes_lines_run_and_keep_their_paths_with_a_cuda_aware_mpi(large_
 
 
 @soak
-def test_a_function_that_hangs_at_a_remainder_leaves_a_sweep_its_success(slurm):
+def test_a_function_that_hangs_at_a_remainder_fails_a_sweep(slurm):
     arguments = f"hpcdist sweep --algorithms {OWN}hangs_at_a_remainder -b 1K -e 1K".split()
-    job = completed(slurm, slurm.submit(SCRIPTS / "job.sbatch", "--nodes=2", arguments=arguments))
-    assert "it hangs" in slurm.story(job)
+    job = slurm.submit(SCRIPTS / "job.sbatch", "--nodes=2", arguments=arguments)
+    assert slurm.wait_for(job, *DONE, seconds=800) == "FAILED"
+    assert "hang: a rank has been" in slurm.story(job)
 
 
 @soak
