@@ -28,10 +28,10 @@ from hpcdist.controller.messages import (
     SLOT,
     Links,
     MessageKind,
-    digest_of,
     numbers,
 )
 from hpcdist.controller.running_function import RunningFunction
+from hpcdist.controller.trace import digest_of
 from hpcdist.device.accelerator import Accelerator, trim
 from hpcdist.device.transfers import on_host
 from hpcdist.mpi.failures import is_failure

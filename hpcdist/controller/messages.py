@@ -16,7 +16,6 @@ from struct import Struct
 import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
-from xxhash import xxh3_64_intdigest
 
 from hpcdist.controller.tcp import JointTransport, TcpTransport
 from hpcdist.mpi.failures import acknowledge_failures, is_failure, survives
@@ -81,11 +80,6 @@ def pack(numbers: Iterable[int]) -> bytes:
         else:
             found.append(number << RESULT_BITS | 1)
     return found.tobytes()
-
-
-def digest_of(array: NDArray) -> NDArray:
-    """Return a checksum of a host array, as an array."""
-    return np.array([xxh3_64_intdigest(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)], np.uint64)
 
 
 def numbers(content: bytes) -> Iterator[int]:

@@ -17,15 +17,21 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
+from xxhash import xxh3_64_intdigest
 
 from hpcdist.controller.call_sites import PACKAGE_FOLDER
 from hpcdist.controller.resources import Slice
 from hpcdist.device import accelerator_of, current_gpu
+from hpcdist.device.transfers import on_host
 from hpcdist.errors import ArgumentError
-from hpcdist.graph.graph import Buffer, Form, Graph
+from hpcdist.graph.graph import Buffer, Compute, Form, Graph
 from hpcdist.schedule.layout import Layout
 
 SHORT = 1 << 16  # all-reduces of up to this many bytes are latency-bound and use recursive doubling
+DIFFERENT_COPIES = (
+    "differ between the devices. A function of only replicated arrays must give the same result on each: pass it a "
+    "seed, or a sharded argument."
+)
 ARRAY = ...  # placeholder for an array in recorded arguments and return values
 
 # --- array specs and nested containers ---
@@ -398,8 +404,21 @@ class Trace:
         lay = Layout.replicated if replicated else Layout.sharded
         key = array.buffer.name, devices.devices, replicated
         if key not in self._moved:
+            if array.spec.replicated:
+                self._compare_copies(array.buffer, devices)
             self._moved[key] = self.graph.move(array.buffer, lay(array.spec.form.layout.length, devices.devices))
         return Traced(self, self._moved[key], replicated)
+
+    def _compare_copies(self, buffer: Buffer, receivers: Slice) -> None:
+        """Make the run fail if the copies of a replicated buffer differ, as each receiver gets only one of them."""
+        graph, holders = self.graph, buffer.form.layout.ranks
+        was_received = buffer.maker >= 0 and not isinstance(graph.nodes[buffer.maker], Compute)
+        if len(holders) == 1 or was_received:
+            return
+        form = Form(Layout.sharded(len(holders), holders), (), np.dtype(np.uint64))
+        (digests,) = graph.compute(f"digest#{len(graph.nodes)}", Kernel(Sharded(digest_of), (ARRAY,)), [buffer], form)
+        digests = graph.move(digests, Layout.replicated(len(holders), receivers.devices))
+        graph.compute(f"compare_copies#{len(graph.nodes)}", Kernel(Sharded(_require_equal), (ARRAY,)), [digests])
 
     def _on(self, array: Traced, devices: Slice) -> Buffer:
         """Return the graph buffer that holds `array` on `devices`, adding a transfer if the array is elsewhere."""
@@ -412,6 +431,17 @@ class Trace:
         algorithm = "recursive_doubling" if nbytes <= SHORT else "ring"
         everywhere = Layout.replicated(form.layout.length, form.layout.ranks)
         return Traced(self, self.graph.move(summands.buffer, everywhere, algorithm=algorithm), replicated=True)
+
+
+def digest_of(array: NDArray) -> NDArray:
+    """Return a checksum of an array, as an array on the host."""
+    flat = np.ascontiguousarray(on_host(array)).reshape(-1)
+    return np.array([xxh3_64_intdigest(flat.view(np.uint8).data)], np.uint64)
+
+
+def _require_equal(digests: NDArray) -> None:
+    if len(set(digests.tolist())) > 1:
+        raise ValueError(f"the copies of a replicated array {DIFFERENT_COPIES}")
 
 
 def _results(

@@ -196,7 +196,8 @@ def held_by_hosts(client):
 
     function = controller.sharded(count, like=lambda _: np.zeros((1, 3), int))
     with client.new_client() as own:
-        return np.concatenate([function.on(each)(own.replicate([0], each)).get() for each in whole_islands(own)])
+        rows = [function.on(each)(own.scatter(np.zeros(len(each.devices)), each)) for each in whole_islands(own)]
+        return np.concatenate([each.get() for each in rows])
 
 
 def resident(processes):

@@ -449,3 +449,18 @@ def test_get_refuses_copies_that_differ(comm):
         return noise.on(devices)(x, 7).get()
 
     np.testing.assert_array_equal(served(comm, main), np.random.default_rng(7).random(3))
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize(("function", "factor"), [(double, 2), (positive, 1)], ids=["sized", "unsized"])
+def test_a_transfer_refuses_copies_that_differ(comm, function, factor):
+    def main(client):
+        devices, other = client.allocate(comm.size - 1), client.allocate(1)
+        x = client.replicate(np.zeros((3, 1)), devices)
+        both = client.program(lambda x: double.on(other)(noise.on(devices)(x, None)))
+        for call in (lambda: function.on(other)(noise.on(devices)(x, None)), lambda: both(x)):
+            with pytest.raises(HostError, match="differ between the devices"):
+                call().get()
+        return function.on(other)(noise.on(devices)(x, 7)).get()
+
+    np.testing.assert_array_equal(served(comm, main), factor * np.random.default_rng(7).random((3, 1)))
