@@ -605,8 +605,8 @@ class Distgraphcomm(Topocomm):
 
     def Get_dist_neighbors(self) -> tuple[list[int], list[int], None]:
         """See `MPI.Distgraphcomm.Get_dist_neighbors`."""
-        return *self.inoutedges, None
+        return self.inedges, self.outedges, None
 
     def Get_dist_neighbors_count(self) -> tuple[int, int, bool]:
         """See `MPI.Distgraphcomm.Get_dist_neighbors_count`."""
-        return *self.degrees, False
+        return self.indegree, self.outdegree, False

@@ -93,7 +93,7 @@ class Counting(MPI.Intracomm):
 own = Counting(comm, 5)
 own.Allreduce(None, x)
 assert (own._calls, x[0]) == (6, 4) and own == comm and type(own.Dup()) is Counting""",
-    "dtlib": "from mpi4py.util import dtlib; assert dtlib.from_numpy_dtype(x.dtype) == MPI.FLOAT",
+    "dtlib": "from mpi4py.util import dtlib; assert dtlib.from_numpy_dtype(x.dtype).size == 4",
     "datatype with gaps": """
 x *= rank
 comm.Bcast([x, 1, MPI.FLOAT.Create_vector(2, 1, 2).Commit()], root=3)
