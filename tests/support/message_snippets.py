@@ -135,7 +135,15 @@ def outcome(snippet, MPI):
     from mpi4py.util import dtlib
 
     comm = MPI.COMM_SELF
-    names = {"MPI": MPI, "np": np, "pickle": pickle, "dtlib": dtlib, "comm": comm, "s": MPI.Status()}
+    names = {
+        "__name__": "snippet",
+        "MPI": MPI,
+        "np": np,
+        "pickle": pickle,
+        "dtlib": dtlib,
+        "comm": comm,
+        "s": MPI.Status(),
+    }
     names |= {"a": np.arange(1, 13, dtype=np.float32), "b": np.zeros(12, np.float32)}
 
     def move(outgoing, incoming):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from itertools import accumulate
 from typing import Any, NoReturn
@@ -143,7 +143,8 @@ def _part(memory: NDArray, layout: Layout, start: Any, count: Any, is_written: b
     return region
 
 
-def _regions(message: Any, blocks: int, is_written: bool) -> Iterator[Region]:
+def blocks_of(message: Any, blocks: int, is_written: bool = False) -> list[Region]:
+    """Return the equal parts of a message, as for `Allgather`."""
     memory, layout, count, displacement = _parsed(message, is_written, (list, tuple))
     start = 0 if displacement is None else operator.index(displacement)
     if start * layout.extent > memory.size:
@@ -153,31 +154,23 @@ def _regions(message: Any, blocks: int, is_written: bool) -> Iterator[Region]:
         count, remainder = divmod(total, blocks)
         if remainder:
             raise ValueError(f"message: cannot infer count, because {blocks} ranks do not divide {total}")
-    return (_part(memory, layout, start + block * count, count, is_written) for block in range(blocks))
+    return [_part(memory, layout, start + block * count, count, is_written) for block in range(blocks)]
 
 
 def region_of(message: Any, is_written: bool = False) -> Region:
     """Return the elements that a message in any of mpi4py's notations names."""
     if type(message) is np.ndarray and message.ndim == 1 and message.flags.carray and message.dtype in NUMBERS:
         return message
-    return next(_regions(message, 1, is_written))
-
-
-def _without_gaps(region: Region) -> NDArray:
-    return unsupported("a datatype with gaps in a collective") if isinstance(region, Scattered) else region
+    return blocks_of(message, 1, is_written)[0]
 
 
 def elements_of(message: Any, is_written: bool = False) -> NDArray:
-    """Return a flat view of the elements of a collective's message."""
-    return _without_gaps(region_of(message, is_written))
+    """Return a flat view of the elements of a reduction's message."""
+    region = region_of(message, is_written)
+    return unsupported("a reduction of a datatype with gaps") if isinstance(region, Scattered) else region
 
 
-def blocks_of(message: Any, blocks: int, is_written: bool = False) -> list[NDArray]:
-    """Return the equal parts of a message, as for `Allgather`."""
-    return [*map(_without_gaps, _regions(message, blocks, is_written))]
-
-
-def vector_of(message: Any, blocks: int, is_written: bool = False) -> list[NDArray]:
+def vector_of(message: Any, blocks: int, is_written: bool = False) -> list[Region]:
     """Return the parts of a message with a count for each rank, as for `Allgatherv`."""
     memory, layout, counts, starts = _parsed(message, is_written, (tuple,))
     if counts is None:
@@ -189,13 +182,13 @@ def vector_of(message: Any, blocks: int, is_written: bool = False) -> list[NDArr
     starts = [starts * block for block in range(blocks)] if np.ndim(starts) == 0 else starts
     if not len(counts) == len(starts) == blocks:
         raise ValueError(f"expecting {blocks} counts and displacements, got {len(counts)} and {len(starts)}")
-    return [_without_gaps(_part(memory, layout, *block, is_written)) for block in zip(starts, counts, strict=True)]
+    return [_part(memory, layout, start, count, is_written) for start, count in zip(starts, counts, strict=True)]
 
 
 def require_predefined(message: Any) -> None:
     """End the call without a verdict if a reduction's message has a datatype that only some libraries reduce."""
     datatype = message[-1] if isinstance(message, list | tuple) and message else None
-    if type(datatype) is Datatype and (layout_of(datatype).recipe or datatype.typechar == "V"):
+    if isinstance(datatype, Datatype) and (layout_of(datatype).recipe or datatype.typechar == "V"):
         unsupported("a reduction of a derived or optional datatype")
 
 

@@ -279,7 +279,7 @@ class Datatype(Handle):
 
     def Get_envelope(self) -> tuple[int, ...]:
         """Return the lengths of the contents, and the combiner."""
-        return *map(len, self.Get_contents()), self.combiner
+        return *(len(part) for part in self.Get_contents()), self.combiner
 
     @property
     def typechar(self) -> str:

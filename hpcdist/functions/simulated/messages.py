@@ -25,6 +25,7 @@ from hpcdist.functions.simulated.handles import CONSTANTS, Handle, MpiError
 from hpcdist.functions.simulated.requests import (
     ANY_SOURCE,
     ANY_TAG,
+    CONSIDERED,
     PROC_NULL,
     UNDEFINED,
     Operation,
@@ -40,7 +41,6 @@ from hpcdist.functions.simulated.world import Rank, Wait, current
 
 IRECV_NBYTES = 1 << 15  # mpi4py's default room for the pickle of an `irecv`
 BSEND_OVERHEAD = 128  # bytes of the attached buffer for each message, as in Open MPI
-CONSIDERED = 64  # of the oldest messages, among whose senders a random run draws for a wildcard
 FROM_NO_RANK = PROC_NULL, ANY_TAG, 0
 
 
@@ -354,7 +354,7 @@ def _probe(call: Call, context: Context, source: int, tag: int, status: Status |
         rank.world.note_race(call.name)
         rank.linger()
     send = mailbox.send_for(source, tag)
-    if not send or (is_poll and not send.arrival.is_seen(rank, True)):
+    if not send or (is_poll and not send.arrival.is_seen(rank)):
         rank.note_failed_poll(wait)
         return None if call.matches else False
     fill(status, (send.source, send.tag, send.data.nbytes))

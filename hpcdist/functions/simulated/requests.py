@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from itertools import repeat
+from itertools import chain, compress, islice
+from operator import attrgetter
 from typing import Any, Self
 
 from numpy.typing import NDArray
@@ -22,6 +23,7 @@ PROC_NULL = -102
 ANY_TAG = -103
 UNDEFINED = -32766
 NO_ENVELOPE = ANY_SOURCE, ANY_TAG, 0
+CONSIDERED = 16  # of the first requests or messages that a call may take, among which it chooses
 
 
 class Status(Imitation):
@@ -106,17 +108,18 @@ def fill(status: Status | None, envelope: tuple[int, int, int], is_cancelled: bo
 class Polled:
     """Something that calls such as `Test` ask for. MPI may take its time, so the first answers can be no."""
 
+    can_complete = True
     _misses: int | None = None
 
-    def is_seen(self, rank: Rank, is_there: bool) -> bool:
+    def is_seen(self, rank: Rank) -> bool:
         """Return the answer to a poll by `rank`."""
         world = rank.world
-        if world.is_prompt or (world.luck and not is_there):
-            return is_there
+        if world.is_prompt or (world.luck and not self.can_complete):
+            return self.can_complete
         if self._misses is None:
             self._misses = world.luck.choice((0, 0, 1, 4)) if world.luck else 1
         if not self._misses:
-            return is_there
+            return self.can_complete
         self._misses -= 1
         world.progress += 1  # or a rank that misses many requests in a row would count as blocked
         return False
@@ -423,21 +426,20 @@ def _chosen(call: str, requests: Sequence[Request], is_all: bool) -> Sequence[in
         rank.linger()
 
     def completable() -> list[int]:
-        return [
-            index
-            for index, request in enumerate(requests)
-            if (started := request._target) and started[0].can_complete and started[-1].can_complete
-        ]
+        active = compress(range(len(requests)), map(attrgetter("_target"), requests))
+        indices = (index for index in active if all(each.can_complete for each in requests[index]._target))
+        return [*islice(indices, None if call.endswith("some") else CONSIDERED)]
 
     def operations() -> list[Operation]:
-        return [operation for request in requests for operation in request._target or ()]
+        return [*chain.from_iterable(filter(None, map(attrgetter("_target"), requests)))]
+
+    def are_seen(operations: list[Operation]) -> bool:
+        return all([operation.is_seen(rank) for operation in operations])  # noqa: C419, each counts its polls
 
     if is_poll:
-        unseen = [operation for operation in operations() if not operation.is_seen(rank, operation.can_complete)]
-        hidden = {*unseen}
-        ready = [index for index in completable() if hidden.isdisjoint(requests[index]._target)]
-        if unseen and (is_all or not ready):
-            rank.note_failed_poll(Wait(f"a loop of {call}", sorted(unseen, key=lambda each: each.can_complete)))
+        ready = [] if is_all else [index for index in completable() if are_seen(requests[index]._target)]
+        if not ready and (waiting := operations()) and not (is_all and are_seen(waiting)):
+            rank.note_failed_poll(Wait(f"a loop of {call}", sorted(waiting, key=attrgetter("can_complete"))))
             return None
     elif is_all:  # one by one, which spares a rank with many requests a search at each message
         for operation in operations():
@@ -458,7 +460,7 @@ def _finish(call: str, requests: Sequence[Request], statuses: Any, is_all: bool 
     """Complete all `requests` or some, and return their objects by index. A poll that fails returns None."""
     if type(requests) is not list:
         requests = [requests[index] for index in range(len(requests))]
-    if not all(map(isinstance, requests, repeat(Request))):
+    if not all(issubclass(kind, Request) for kind in {*map(type, requests)}):
         raise TypeError(f"{call} takes only requests, which nonblocking calls return")
     has_many = statuses is not None and call.endswith(("all", "some"))
     for status in statuses if has_many else [statuses]:

@@ -191,9 +191,9 @@ def test_buffers_are_checked_by_element(name):
     assert expected in str(run(lambda comm: program(comm, np.arange(8, dtype=np.float32)), 1)[1])
 
 
-def test_a_collective_with_gaps_gives_no_verdict():
-    with pytest.raises(NoVerdictError, match="a datatype with gaps in a collective"):
-        run(lambda comm: comm.Bcast([np.zeros(8, np.float32), 1, every_other(0)]))
+def test_a_reduction_of_a_derived_datatype_gives_no_verdict():
+    with pytest.raises(NoVerdictError, match="a reduction of a d"):
+        run(lambda comm: comm.Allreduce(None, [np.zeros(8, np.float32), 1, every_other(0)]))
 
 
 @pytest.mark.parametrize(("tag", "remarks"), [(32_767, 0), (32_768, 1)])
@@ -236,8 +236,8 @@ def allreduce(comm, buffer):
 def test_swing_with_indexed_types_gets_a_true_verdict_and_no_wrong_steps(tmp_path):
     (tmp_path / "right.py").write_text(SWING.format(order="reversed"))
     (tmp_path / "wrong.py").write_text(SWING.format(order="list"))
-    assert verify_function(f"explicit:{tmp_path}/right.py:allreduce", [8])
+    assert verify_function(f"explicit:{tmp_path}/right.py:allreduce", [4])
     with pytest.raises(ScheduleError, match="wrong sum"):
-        verify_function(f"explicit:{tmp_path}/wrong.py:allreduce", [8])
+        verify_function(f"explicit:{tmp_path}/wrong.py:allreduce", [4])
     with pytest.raises(ValueError, match="has a datatype with gaps"):
-        schedule_of(f"explicit:{tmp_path}/right.py:allreduce", [0] * 8, 1024)
+        schedule_of(f"explicit:{tmp_path}/right.py:allreduce", [0] * 4, 1024)
