@@ -84,7 +84,9 @@ def _is_cut_off(pairs: Sequence[comparison.Pair]) -> bool:
 
 
 def _log_problems(curves: Iterable[Curve]) -> Iterator[str]:
-    return (f"{curve.title}: {problem}" for curve in curves for problem in curve.problems)
+    for curve in curves:
+        for problem in curve.problems:  # all tables of a run share its failures, which name their line
+            yield problem if problem.endswith(curve.failures) else f"{curve.title}: {problem}"
 
 
 def _pairs(old: Sequence[Record], new: Sequence[Record], names_no_path: bool = False) -> list[tuple[Record, Record]]:
