@@ -12,6 +12,7 @@ import sys
 import tempfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -20,7 +21,8 @@ from support.function_styles import STYLES
 from soak.on_hosts import write_report
 
 SIZES = 2, 3, 4
-LENGTHS = 1, 2, 3, 5, 12, 64, 67, 96, 120_000, 120_001
+LENGTHS = 1, 2, 3, 5, 12, 64, 67, 96, 3000, 20_001, 120_000, 120_001
+CALLS = 3  # with each length: twice on one array, and then on another
 MOST_WITHOUT_VERDICT = 0.05
 REPLACEMENTS = {
     ast.Add: [ast.Sub], ast.Sub: [ast.Add], ast.Mult: [ast.Add], ast.Mod: [ast.FloorDiv], ast.FloorDiv: [ast.Mod],
@@ -30,6 +32,7 @@ REPLACEMENTS = {
     "sending": ["receiving"], "receiving": ["sending"], "sends": ["receives"], "receives": ["sends"],
     "other": ["buffer", "rank"], "senders": ["children"], "pair": ["leaders"], "total": ["buffer"],
     "Send": ["Isend", "Ssend"], "Isend": ["Issend"], "Recv": ["Irecv"], "Wait": ["Test"], "wait": ["test"],
+    "Testsome": ["Waitsome"], "node": ["comm"], "medium": ["ring"], "terms": ["scratch"], "own": ["buffer"],
     "Waitall": ["Waitany", "Testall"], "Testall": ["Waitall"], "empty_like": ["zeros_like"],
     "zeros_like": ["empty_like"], "array_split": ["split"], "SUM": ["MAX"], "FLOAT": ["DOUBLE"],
 }  # fmt: skip
@@ -47,8 +50,8 @@ FORBIDDEN = {
 METHOD = (
     "`make mutated-functions`, seed {seed}. Each of {count} functions is one of {styles} correct styles with one or "
     "two random changes. `hpcdist verify` and Open MPI both run it on 2, 3 and 4 ranks; the real job tries {lengths} "
-    "lengths of up to 120,001 elements. A verdict that names a rule is on functions that break the MPI standard in a "
-    "way that this library tolerated."
+    "lengths of up to 120,001 elements, three times each, and puts the ranks on one node and on two. A verdict "
+    "that names a rule is on functions that break the MPI standard in a way that this library tolerated."
 )
 
 
@@ -95,16 +98,24 @@ def real_rank(patience):
     world = MPI.COMM_WORLD
     judge = world.Dup()
     sys.path.insert(0, "")
-    for size in SIZES:
+
+    class OnTwoNodes(MPI.Intracomm):
+        def Split_type(self, split_type, key=0):
+            return self.Split(2 * self.rank // self.size, key)
+
+    kinds = [MPI.Intracomm] + [OnTwoNodes] * ("Split_type" in Path("mutant.py").read_text())
+    for size, kind in product(SIZES, kinds):
         comm = judge.Split(0 if world.rank < size else MPI.UNDEFINED)
         if comm:
             MPI.COMM_WORLD = comm.Dup()
             function = importlib.reload(importlib.import_module("mutant")).allreduce
-            given = comm.Dup()
-            for length in 2 * LENGTHS:
+            given = kind(comm.Dup())
+            for length, call in product(LENGTHS, range(CALLS)):
                 faulthandler.dump_traceback_later(patience, exit=True)
-                terms = np.random.default_rng(length).normal(size=(size, length)).astype("f")
-                buffer = terms[comm.rank].copy()
+                terms = np.random.default_rng([length, call]).normal(size=(size, length)).astype("f")
+                if call != 1:
+                    buffer = np.empty(length, "f")
+                buffer[:] = terms[comm.rank]
                 function(given, buffer)
                 if len({*comm.allgather(hash(tuple(buffer[:500].tolist())))}) > 1 or not np.allclose(
                     buffer, terms.sum(0), 0, 1e-5

@@ -267,6 +267,8 @@ class Verification:
         self._history.append(case)
         self._passed.append(case)
         if draws and world.race and case.size > 1:
+            if "reorder" in world.race:  # the function may keep its communicator
+                self._present = None
             for seed in range(
                 RANDOM_RUNS if case.size <= QUICK_RANKS and case.length * case.size <= LONG_TOTAL // 8 else 2
             ):
@@ -361,11 +363,7 @@ def _in_ranges(sizes: Sequence[int]) -> str:
 
 
 def _fault_in(job: Job, case: Case, explains: bool = False) -> Fault | None:
-    if case.seed is None:
-        job.world.luck = None
-        job.world.buffered_share = 0.0
-    else:
-        job.world.randomize(case.seed)
+    job.world.randomize(case.seed)
     return job.fault_for(*case.terms(), explains=explains, scale=case.values.scale)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from support.commands import cli_output
-from support.function_styles import HEAD, SENDRECV, STYLES, ring
+from support.function_styles import HEAD, SENDRECV, STYLES, SWING, ring
 
 from hpcdist.cli.main import main
 
@@ -26,7 +26,7 @@ def function(*lines):
 
 SUM = "comm.Allreduce(MPI.IN_PLACE, buffer)"
 CORRECT = STYLES | {
-    "persistent": ring(
+    "persistent for one step": ring(
         "requests = [comm.Send_init(outgoing, right), comm.Recv_init(incoming, left)]",
         "MPI.Prequest.Startall(requests)",
         "MPI.Request.Waitall(requests)",
@@ -66,6 +66,11 @@ def test_a_correct_function_is_verified(style):
     output = verify(CORRECT[style], "1,3,4", 0)
     assert "verified for 3 sizes (1,3,4)" in output
     assert "not checked" not in output
+
+
+def test_swing_with_indexed_types_gets_true_verdicts():
+    assert "verified for 3 sizes (2, 4, 8;" in verify(SWING, "2-8", 0)
+    assert "wrong sum" in verify(SWING.replace("for block in own:", "for block in own[:1]:"), "4")
 
 
 # The text, and what the report must say. HERE stands for the file and the line with that comment.
@@ -334,6 +339,7 @@ NO_VERDICT = {
         function("try: MPI.Win.Create(buffer, comm=comm)", "except BaseException: pass"),
         "MPI.Win.Create at mine.py:4",
     ),
+    "intercommunicator": (function("comm.Create_intercomm(0, comm, 0)"), "it uses Create_intercomm at mine.py:4"),
     "kernel": (function("import cupy", "cupy.RawKernel('', 'add')"), "cupy.RawKernel"),
     "hpcdist": (function("import hpcdist", "hpcdist.allreduce(comm, buffer)"), "is not simulated"),
     "thread": (
