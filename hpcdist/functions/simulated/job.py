@@ -14,7 +14,6 @@ from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, is_supported
 from hpcdist.functions.loading import HOW_TO_BE_LOSSY, Function, load_own_function
 from hpcdist.functions.places import is_users_file, place_of
 from hpcdist.functions.simulated.buffers import reason_for
-from hpcdist.functions.simulated.cases import random_terms as random_terms
 from hpcdist.functions.simulated.collectives import Intracomm
 from hpcdist.functions.simulated.communicators import GIVEN
 from hpcdist.functions.simulated.modules import DeviceArray, isinstance_as_in_cupy

@@ -17,12 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
+from hpcdist.functions.simulated.cases import LONG_TOTAL, even_length, random_terms
 from hpcdist.functions.simulated.collectives import Collective
 from hpcdist.functions.simulated.datatypes import BYTE
-from hpcdist.functions.simulated.job import UNLOADABLE, Job, random_terms
+from hpcdist.functions.simulated.job import UNLOADABLE, Job
 from hpcdist.functions.simulated.messages import Receive, Send
 from hpcdist.functions.simulated.requests import Operation
-from hpcdist.functions.simulated.verification import LONG_TOTAL, even_length, limits_for, require_feasible
+from hpcdist.functions.simulated.verification import limits_for, require_feasible
 from hpcdist.functions.simulated.world import Fault, NoVerdictError
 from hpcdist.schedule.ir import Rows, Schedule, Step
 from hpcdist.schedule.verify import StepError, verify
