@@ -11,7 +11,6 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import explicit
-from hpcdist.collectives import explicit_code
 from hpcdist.collectives.explicit_code import ExplicitRun
 from hpcdist.device.accelerator import idle
 
@@ -37,7 +36,7 @@ def streams(monkeypatch):
 
     kept = []
     allreduce.stages = allreduce.overlaps = True
-    monkeypatch.setattr(explicit_code, "load_own_function", lambda _: allreduce)
+    monkeypatch.setattr("hpcdist.functions.loading.load_function", lambda _: allreduce)
     return seen
 
 

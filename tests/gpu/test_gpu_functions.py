@@ -61,6 +61,6 @@ def test_what_would_touch_gpu_memory_on_the_host_is_refused(comm):
     with pytest.raises(RuntimeError, match="Scan crashes"):
         own.Scan(sent, received)
     with pytest.raises(RuntimeError, match="Reduce_local crashes"), guarding_other_calls():
-        MPI.SUM.Reduce_local(sent, received)
+        (lambda: MPI.SUM.Reduce_local(sent, received))()  # only new frames are traced
     own.Sendrecv([sent, 1, whole], comm.rank ^ 1 if comm.size == 2 else comm.rank, recvbuf=[received, 1, whole])
     assert received.tolist() == [1.0] * 4

@@ -16,7 +16,7 @@ def sweep(folder, function, ranks=2, **environment):
     line = f"sweep --algorithms ring,explicit:{FUNCTIONS}:{function} --sizes 1K,8K --samples 3 --json sweep.json"
     launch = [sys.executable, "-m", "hpcdist", "run", "-n", str(ranks), "--", sys.executable, "-m", "hpcdist"]
     usual = {name: value for name, value in os.environ.items() if not name.startswith("HPCDIST_TIMEOUT")}
-    environment = usual | {"PYTHONPATH": str(TESTS)} | environment
+    environment = usual | {"PYTHONPATH": f"{TESTS}:{TESTS.parent}"} | environment
     done = subprocess.run(
         [*launch, *line.split()], cwd=folder, env=environment, capture_output=True, text=True, check=False
     )

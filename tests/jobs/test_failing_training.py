@@ -79,7 +79,7 @@ import hpcdist
 
 def allreduce(comm, buffer):
     comm.Allreduce(MPI.IN_PLACE, buffer)
-    if buffer[0] == 200 and comm.rank == 1:
+    if buffer[0] > 50 and comm.rank == 1:
         comm.Recv(buffer, 0)
 
 allreduce.overlaps = True

@@ -140,7 +140,7 @@ STUDIED = [("only_on_two_ranks", 0), ("is_wrong_on_three_ranks", 1), ("is_wrong_
 def test_a_study_marks_a_function_that_fails_on_any_count(comm, shared, monkeypatch, function, code):
     monkeypatch.setattr(Sweep, "_draw", lambda _: [])
     name = STATEFUL + function
-    asked = options(algorithms=("ring", name), sizes=(96,), library=False, study=shared, ranks=(2, 3))
+    asked = options(algorithms=("ring", name), sizes=(96,), max_bytes=96, library=False, study=shared, ranks=(2, 3))
     assert Study(comm, asked).run() == code
     comm.Barrier()
     rows = [row for row in json.loads((shared / "sweep.json").read_text())["results"] if row["algorithm"] == name]

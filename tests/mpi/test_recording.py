@@ -106,7 +106,7 @@ def ring_of_a_user(comm, buffer):
 def test_the_messages_of_a_users_function_are_recorded_once(comm, monkeypatch, function, topology):
     monkeypatch.setenv("HPCDIST_TOPOLOGY", topology)
     monkeypatch.setattr(ring_of_a_user, "overlaps", True, raising=False)
-    monkeypatch.setattr("hpcdist.collectives.explicit_code.load_own_function", lambda _: function)
+    monkeypatch.setattr("hpcdist.functions.loading.load_function", lambda _: function)
     gradients = [np.ones(6 * comm.size, np.float32) for _ in range(2)]
     settings = {"algorithm": "explicit:mine.py:allreduce", "bucket_bytes": 1}
     with (

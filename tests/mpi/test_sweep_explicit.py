@@ -31,7 +31,7 @@ def returns_a_copy(comm, buffer):
 
 def is_watched(comm, buffer):
     from hpcdist.util.watchdog import WATCHDOG
-    assert "mine.py:is_watched on 2 elements" in "".join(WATCHDOG.waits())
+    assert f"mine.py:is_watched on {buffer.size} elements" in "".join(WATCHDOG.waits())
     right(comm, buffer)
 
 def schedule(size):
