@@ -57,7 +57,8 @@ def test_a_simulated_call_gives_the_results_of_the_real_one(tmp_path):
     expected = {name: comm.allgather(PROGRAMS[name](comm, MPI)) for name in names}
     comm.Free()
     if COMM.rank == 0:
-        assert "random orders" in verify(tmp_path, expected)[0]
+        verdict = verify(tmp_path, expected)
+        assert "random orders" in repr(verdict) or COMM.size == 1  # one rank gets no random runs
 
 
 def test_a_snippet_is_refused_or_gives_its_value_as_under_mpi(tmp_path):
