@@ -143,15 +143,15 @@ def test_two_copies_tie_under_a_growing_load(comm, shared, clock):
 def test_what_cannot_run_is_named_and_has_no_row(comm, shared):
     code, text, rows = study(comm, shared, f"nccl,ring,{OWN}needs_a_power_of_two")
     assert code == 1
-    assert {key for key in rows if key[1] != "ring"} == {(ranks, f"{OWN}needs_a_power_of_two") for ranks in (1, 2)}
-    assert text.count("skipped: ") == 3
+    assert {key for key in rows if key[1] != "ring"} == set()
+    assert text.count("skipped: ") == 4
 
 
 def test_a_function_that_fails_in_a_later_step_costs_only_its_rows(comm, shared):
     code, text, rows = study(comm, shared, f"ring,{FAILING}fails_later", [2, 3])
     assert code == 1
     assert {key for key in rows if key[0] > 1} == {(2, "ring"), (3, "ring")}
-    assert text.count("ValueError: the seventh call") == 2
+    assert text.count("ValueError: the seventh call") == text.count("it has failed on 3 ranks") == 1
 
 
 def test_a_function_on_the_world_is_skipped_on_fewer_ranks(comm, shared):
