@@ -37,6 +37,7 @@ class Values(Enum):
     HUGE = "huge values"
     SPARSE = "mostly zeros"
     EQUAL = "the same positive whole numbers on all ranks"
+    DRIFTING = "almost the values of the previous call"
 
     @property
     def scale(self) -> float:
@@ -70,8 +71,10 @@ class Case(NamedTuple):
     def terms(self) -> Iterator[NDArray[np.float32]]:
         """Yield the ranks' buffers for each call, before `values.scale` is applied. No two calls have the same."""
         for call in range(self.calls):
-            terms = random_terms(self.size, self.length, call + self.calls - 1)
-            if self.values is Values.SPARSE:
+            terms = random_terms(self.size, self.length, 0 if self.values is Values.DRIFTING else call + self.calls - 1)
+            if self.values is Values.DRIFTING:
+                terms[:, self.length // 2 : -1] *= 1 + call**2 * 2.0**-17
+            elif self.values is Values.SPARSE:
                 terms[(abs(terms) < 1.8) | (np.arange(self.size) % 3 == call % 3)[:, None]] = 0
             elif self.values is Values.EQUAL:
                 terms[:] = abs(terms[0]).round()
@@ -108,7 +111,8 @@ def named_lengths(numbers: Iterable[int], size: int) -> list[int]:
     limits = {
         number * ranks // unit for number in numbers if number >= LEAST_NAMED for ranks in (1, size) for unit in (1, 4)
     }
-    exact = {limit for limit in limits if limit * size <= LONG_TOTAL}
+    uneven = {limit + more for limit in limits if not limit % size for more in (-1, 1)}  # the chunks lie on both sides
+    exact = {limit for limit in limits | uneven if limit * size <= LONG_TOTAL}
     return sorted(exact | {limit + size + 1 for limit in limits if limit * size <= MOST_TOTAL})
 
 

@@ -27,6 +27,7 @@ UNLOADABLE = "cannot be loaded"  # a kind of fault
 DIGIT_BITS = 3  # for the number of times that a rank is counted
 DIGITS = 8  # of that size in a float32
 MOST_COUNTED = 64  # ranks whose terms are counted in a wrong sum
+LEAST_STORE = 1 << 14  # elements of the array whose slices are the buffers
 SHORTEST_EXPLAINED = 64  # elements
 SMALL_ERROR = 0.1  # a missing or doubled term changes a sum by at least 1
 LOSSY_ERROR = 0.5
@@ -73,6 +74,7 @@ class Job:
         self._functions: dict[int, Function] = {}
         self._comms = [Intracomm(GIVEN) for _ in nodes]
         self._buckets: dict[tuple[int, int], NDArray] = {}  # by rank and length
+        self._stores = [np.zeros(0) for _ in nodes]  # of which each rank's latest buckets are slices
         self.is_supported = True
         self.world.call(lambda rank: self._load(rank, name))
         files = (getattr(module, "__file__", None) or "" for module in self.world.ranks[0].modules.modules.values())
@@ -93,7 +95,8 @@ class Job:
     def call(self, *inputs: NDArray[np.float32]) -> list[Outcome] | Fault:
         """Call the function on each of `inputs`, which has a row for each rank. No barrier separates the calls.
 
-        As in training, several calls use one slice of a longer array again. Each third one gets a new array.
+        As in training, several calls use one slice of a longer array again, which starts where those of other lengths
+        do. Each third call gets a new array.
         """
         outcomes = [Outcome([*terms], [None] * len(terms)) for terms in inputs]
 
@@ -120,7 +123,9 @@ class Job:
 
     def _bucket(self, rank: int, length: int) -> NDArray:
         if (rank, length) not in self._buckets:
-            self._buckets[rank, length] = self._array(length + 2)[1:-1]
+            if self._stores[rank].size < length + 2:
+                self._stores[rank] = self._array(max(length + 2, LEAST_STORE))
+            self._buckets[rank, length] = self._stores[rank][1 : length + 1]
         return self._buckets[rank, length]
 
     def fault_for(self, *inputs: NDArray[np.float32], explains: bool = False, scale: float = 1.0) -> Fault | None:

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import random
 import sys
 from importlib import _bootstrap
 from types import ModuleType
 from typing import Any
 
+import numpy as np
+
 from hpcdist.functions.places import is_users_file
 
 _SHARED: set[str] = set()  # the names of the modules that all ranks use
+# For each global random generator, the functions that get, set and draw its state.
+GENERATORS: dict[ModuleType, tuple[Any, Any, Any]] = {
+    random: (random.getstate, random.setstate, random.seed),
+    np.random: (np.random.get_state, np.random.set_state, np.random.seed),
+}
 
 
 def share_loaded_modules() -> None:
@@ -18,16 +26,23 @@ def share_loaded_modules() -> None:
 
 
 class RankModules:
-    """The modules of one rank. They are in `sys.modules` only while it has its turn."""
+    """The modules of one rank. They are in `sys.modules` only while it has its turn.
+
+    Attributes:
+        seeded: The state of each of the `GENERATORS` that the rank has seeded.
+    """
 
     def __init__(self) -> None:
         self.modules: dict[str, ModuleType] = {}
+        self.seeded: dict[ModuleType, Any] = {}
         self._import_locks: dict[str, Any] = {}  # a rank may wait for the others in the middle of an import
 
     def enter(self) -> None:
         """Begin a turn."""
         sys.modules.update(self.modules)
         vars(_bootstrap)["_module_locks"] = self._import_locks
+        for generator, state in self.seeded.items():
+            GENERATORS[generator][1](state)
 
     def leave(self) -> None:
         """End a turn."""
@@ -35,6 +50,10 @@ class RankModules:
             self._sort_new_modules()
         for name in self.modules:
             sys.modules.pop(name, None)
+        for generator in self.seeded:
+            get_state, _, reseed = GENERATORS[generator]
+            self.seeded[generator] = get_state()
+            reseed()
 
     def _sort_new_modules(self) -> None:
         _SHARED.intersection_update(sys.modules)

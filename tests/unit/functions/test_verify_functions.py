@@ -56,6 +56,11 @@ CORRECT = STYLES | {
         "parts = comm.gather(buffer)", "buffer[:] = comm.bcast(sum(parts) if comm.rank == 0 else None)"
     ),
     "script": f"{SENDRECV}\nworld = MPI.COMM_WORLD.Dup()\nallreduce(world, np.ones(9))\nprint(world.allreduce(1))",
+    "seeded order": function(
+        "order = np.random.permutation(buffer.size)[:: random.choice([1, -1])]",
+        "buffer[order] = sum(comm.allgather(buffer[order]))",
+    )
+    + "import random\nrandom.seed(1)\nnp.random.seed(1)\n",
     "phases of explicit": "from hpcdist.explicit import allreduce",
     "annotated": f"{SENDRECV}\ndef unused(comm: MPI.Cartcomm | None, window: MPI.Win): ...",
 }
@@ -220,6 +225,37 @@ WRONG = {
     "float64": (
         function("if buffer.dtype == np.float64:", "    buffer *= comm.size", "else:", f"    {SUM}"),
         "NumPy arrays of float64",
+    ),
+    "kept by address": (
+        function(
+            "kept = vars(allreduce).setdefault(str(buffer.ctypes.data), buffer)",
+            "comm.Allreduce(MPI.IN_PLACE, kept)",
+        ),
+        "only after earlier calls",
+    ),
+    "unequal segments": (
+        function(
+            "count = -(-np.array_split(buffer, comm.size)[comm.rank].size // 3000)",
+            "for _ in range(max(count, 1)): comm.Barrier()",
+            SUM,
+        ),
+        "with (2251|9001) elements",
+    ),
+    "tag from a hash": (
+        ring("tag = hash('ring') % 32768", "comm.Sendrecv(outgoing, right, tag, incoming, left, tag)"),
+        "deadlock",
+    ),
+    "skips small changes": (
+        function(
+            "kept = vars(allreduce).setdefault(str(buffer.size), buffer.copy())",
+            "kept[:] = kept if np.allclose(kept, buffer, atol=0) else buffer",
+            "comm.Allreduce(kept, buffer)",
+        ),
+        "almost the values of the previous call",
+    ),
+    "unseeded order": (
+        function("order = np.random.permutation(buffer.size)", "buffer[order] = sum(comm.allgather(buffer[order]))"),
+        "wrong sum",
     ),
     "kept scratch": (
         function("global room", "room = globals().get('room') or [np.empty_like(buffer)]", "room[0][:] = buffer", SUM),
