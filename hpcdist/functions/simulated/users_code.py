@@ -69,9 +69,10 @@ class UsersCode:
         blocks = [(file, block) for file, node in entered for block in _skipped(bodies[file, node], missing[file])]
         # A function that has never run counts if running code names it, as in `(ring if is_long else tree)(...)`.
         names = {name for file, node in entered for name in _names_in(node, missing[file])}
+        # So does one in a table that it names, unless that is a callback for freeing the job's communicator.
         for table in (node for tree in self._trees.values() for node in tree.body if isinstance(node, ast.Assign)):
             if names.intersection(map(ast.unparse, table.targets)):
-                names.update(_names_in(table.value, set()))
+                names.update(() if "keyval" in ast.unparse(table.value) else _names_in(table.value, set()))
         blocks += [
             (file, body) for (file, node), body in bodies.items() if node.name in names and (file, node) not in entered
         ]
@@ -102,8 +103,19 @@ def _skipped(block: list[ast.stmt], missing: set[int]) -> Iterator[list[ast.stmt
 def _is_trivial_case(node: ast.stmt) -> bool:
     """Return whether `node` returns at once for one rank or no element, as `if comm.size == 1: return` does."""
     match node:
-        case ast.If(ast.Compare(_, [ast.Eq() | ast.Lt() | ast.LtE()], [ast.Constant(0 | 1 | 2)]), [ast.Return()]):
-            return not any(isinstance(each, ast.Call) for each in ast.walk(node.body[0]))
+        case ast.If(test, [ast.Return()]):
+            return _asks_if_few(test) and not any(isinstance(each, ast.Call) for each in ast.walk(node.body[0]))
+    return False
+
+
+def _asks_if_few(test: ast.expr) -> bool:
+    match test:
+        case ast.BoolOp(ast.Or(), parts):
+            return all(map(_asks_if_few, parts))
+        case ast.Compare(_, [ast.Eq() | ast.Lt() | ast.LtE()], [ast.Constant(0 | 1 | 2)]):
+            return True
+        case ast.UnaryOp(ast.Not(), ast.Attribute(attr="size") | ast.Call(ast.Name("len"))):
+            return True
     return False
 
 

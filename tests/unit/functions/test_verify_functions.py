@@ -338,8 +338,13 @@ def test_branches_that_only_fail_or_log_are_not_named():
         "    raise ValueError",
         "if not buffer.size:",
         "    print()",
+        "if comm.size < 2 or not len(buffer):",
+        "    return",
+        "comm.Get_attr(KEY)",
     )
-    text = function(*lines, SUM) + "def main():\n    allreduce(MPI.COMM_WORLD, np.ones(3))"
+    text = function(*lines, SUM) + "def free(comm, key, own):\n    own.Free()\n"
+    text += "KEY = MPI.Comm.Create_keyval(delete_fn=free)\n"
+    text += "def main():\n    allreduce(MPI.COMM_WORLD, np.ones(3))"
     assert "verified for 2 sizes" in verify(text, "2,3", 0)
 
 
