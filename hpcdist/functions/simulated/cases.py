@@ -35,14 +35,17 @@ class Values(Enum):
     USUAL = ""
     TINY = "tiny values"
     HUGE = "huge values"
+    MIXED = "both tiny and huge values"
     SPARSE = "mostly zeros"
+    ONE_SPARSE = "mostly zeros on one rank"
+    ZEROS = "only zeros"
     EQUAL = "the same positive whole numbers on all ranks"
     DRIFTING = "almost the values of the previous call"
 
     @property
-    def scale(self) -> float:
-        """The power of two by which the terms are multiplied."""
-        return {Values.TINY: 2.0**-40, Values.HUGE: 2.0**40}.get(self, 1.0)
+    def exponents(self) -> tuple[int, ...]:
+        """Those of the powers of two by which the elements are multiplied in turn, if any."""
+        return {Values.TINY: (-40,), Values.HUGE: (40,), Values.MIXED: (-20, 0, 20)}.get(self, ())
 
 
 class Setting(NamedTuple):
@@ -69,13 +72,17 @@ class Case(NamedTuple):
         return len(self.setting.nodes)
 
     def terms(self) -> Iterator[NDArray[np.float32]]:
-        """Yield the ranks' buffers for each call, before `values.scale` is applied. No two calls have the same."""
+        """Yield the ranks' buffers for each call, before `values.exponents` are applied."""
         for call in range(self.calls):
             terms = random_terms(self.size, self.length, 0 if self.values is Values.DRIFTING else call + self.calls - 1)
             if self.values is Values.DRIFTING:
                 terms[:, self.length // 2 : -1] *= 1 + call**2 * 2.0**-17
             elif self.values is Values.SPARSE:
                 terms[(abs(terms) < 1.8) | (np.arange(self.size) % 3 == call % 3)[:, None]] = 0
+            elif self.values is Values.ONE_SPARSE:
+                terms[-call % self.size, 1:] = 0
+            elif self.values is Values.ZEROS:
+                terms[:] = 0
             elif self.values is Values.EQUAL:
                 terms[:] = abs(terms[0]).round()
             yield terms

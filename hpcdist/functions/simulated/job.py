@@ -128,15 +128,21 @@ class Job:
             self._buckets[rank, length] = self._stores[rank][1 : length + 1]
         return self._buckets[rank, length]
 
-    def fault_for(self, *inputs: NDArray[np.float32], explains: bool = False, scale: float = 1.0) -> Fault | None:
-        """Call the function on `inputs` times `scale`, and return what is wrong. If it `explains`, it calls again."""
-        outcomes = self.call(*(terms if scale == 1 else terms * np.float32(scale) for terms in inputs))
+    def fault_for(
+        self, *inputs: NDArray[np.float32], explains: bool = False, exponents: Sequence[int] = ()
+    ) -> Fault | None:
+        """Call the function on `inputs` times 2 to the `exponents`, and return what is wrong.
+
+        If it `explains`, it calls the function again.
+        """
+        scale = np.resize(np.exp2(exponents, dtype=np.float32), inputs[0].shape[1] if exponents else 0)
+        outcomes = self.call(*(terms * scale if exponents else terms for terms in inputs))
         if isinstance(outcomes, Fault):
             return outcomes
         for call, (terms, outcome) in enumerate(zip(inputs, outcomes, strict=True)):
-            for result in outcome.results if scale != 1 else ():
-                result /= np.float32(scale)
-            if fault := self._fault_of(terms, outcome, explains, is_alone=len(inputs) == 1 and scale == 1):
+            for result in outcome.results if exponents else ():
+                result /= scale
+            if fault := self._fault_of(terms, outcome, explains, is_alone=len(inputs) == 1 and not exponents):
                 later = [f"this is call {call + 1} in a row with that length"] if call else []
                 return Fault(fault.kind, [*fault.lines, *later])
         return None

@@ -17,6 +17,7 @@ from hpcdist.functions.places import is_users_file
 
 ARITHMETIC = ast.BinOp, ast.Constant, ast.Name, ast.operator, ast.Load
 LOGGING = {"print", "debug", "info", "warn", "warning", "error", "Abort", "exit"}
+CLOCKS = {"Wtime", "time", "monotonic", "perf_counter"}
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -77,6 +78,7 @@ class UsersCode:
             (file, body) for (file, node), body in bodies.items() if node.name in names and (file, node) not in entered
         ]
         found = [(file, block[0]) for file, block in blocks if block and _matters(block)]
+        found += [(file, loop) for file, node in entered for loop in _loops_with_deadlines(node)]
         return sorted(found, key=lambda each: (each[0], each[1].lineno))
 
 
@@ -98,6 +100,13 @@ def _skipped(block: list[ast.stmt], missing: set[int]) -> Iterator[list[ast.stmt
         bodies = [getattr(node, name, []) for name in ("body", "orelse", "finalbody")]
         for body in [*bodies[_is_trivial_case(node) :], *(each.body for each in inner)]:
             yield from _skipped(body, missing)
+
+
+def _loops_with_deadlines(function: Function) -> Iterator[ast.While]:
+    """Yield the loops that a clock can end. No simulated rank is late enough for that."""
+    for loop in ast.walk(function):
+        if isinstance(loop, ast.While) and CLOCKS.intersection(map(_name_of, ast.walk(loop.test))):
+            yield loop
 
 
 def _is_trivial_case(node: ast.stmt) -> bool:

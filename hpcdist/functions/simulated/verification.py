@@ -151,7 +151,7 @@ class Verification:
         if is_thorough:
             first = next(cases.short_cases(usual))
             for values in [*Values][1:]:
-                if values.scale == 1 or not self._job_for(usual).is_lossy:
+                if not (values.exponents and self._job_for(usual).is_lossy):
                     for length in (first.length, cases.MEDIUM[1] + 1):
                         self._try(Case(usual, length, Kind.VALUES, 3, values))
             if self._has_both_arrays:
@@ -301,7 +301,8 @@ class Verification:
             if case.kind is Kind.ARRAYS or self._has_both_arrays:
                 remarks.append(f"the buffers are {_arrays_of(case.setting)}")
             if case.values.value:
-                remarks.append(f"the buffers hold {case.values.value}")
+                scaled = "; any values above are scaled to terms from 1 to 2" if case.values.exponents else ""
+                remarks.append(f"the buffers hold {case.values.value}{scaled}")
             first, *others = (again or fault).lines
             yield f"  on {plural(case.size, 'rank')}, with {plural(case.length, 'element')}: {first}"
             yield from (f"    {line}" for line in (*others, *remarks))
@@ -364,7 +365,7 @@ def _in_ranges(sizes: Sequence[int]) -> str:
 
 def _fault_in(job: Job, case: Case, explains: bool = False) -> Fault | None:
     job.world.randomize(case.seed)
-    return job.fault_for(*case.terms(), explains=explains, scale=case.values.scale)
+    return job.fault_for(*case.terms(), explains=explains, exponents=case.values.exponents)
 
 
 def verify(name: str, sizes: Sequence[int], ranks_per_node: int | None) -> Verdict:

@@ -206,6 +206,18 @@ WRONG = {
     "clipped": (function("np.clip(buffer, -1e4, 1e4, out=buffer)", SUM), "the buffers hold huge values"),
     "flushed": (function("buffer[abs(buffer) < 1e-8] = 0", SUM), "the buffers hold tiny values"),
     "skips zeros": (function("if buffer.any():", f"    {SUM}"), "the buffers hold mostly zeros"),
+    "divides by the largest": (
+        function("top = comm.allreduce(abs(buffer).max(), MPI.MAX)", "buffer *= top / top", SUM),
+        "the buffers hold only zeros",
+    ),
+    "chooses by its own density": (
+        function("if 0 < np.count_nonzero(buffer[:30]) < 2 and buffer[0] and buffer.size > 30: comm.Barrier()", SUM),
+        "mostly zeros on one rank",
+    ),
+    "one scale": (
+        function("top = 4 * comm.allreduce(abs(buffer).max(), MPI.MAX)", "buffer[abs(buffer) < top / 1e9] = 0", SUM),
+        "both tiny and huge values",
+    ),
     "one node": (
         function("node = comm.Split_type(MPI.COMM_TYPE_SHARED)", "node.Allreduce(MPI.IN_PLACE, buffer)", "node.Free()"),
         "the ranks are on the nodes 0, 0, 1",
@@ -313,6 +325,7 @@ def test_the_ranks_of_a_node_share_a_communicator():
     [
         ((SUM, "if comm.size > 100:", "    buffer[0] = 0"), 6),
         (("if comm.size > 100:", "    return", SUM), 5),
+        (("r = comm.Iallreduce(MPI.IN_PLACE, buffer)", "while not r.Test() and MPI.Wtime() < 1e99: pass"), 5),
         (("try:", f"    {SUM}", "except MPI.Exception:", "    comm.Barrier()"), 7),
         (
             (
