@@ -159,8 +159,8 @@ def blocks_of(message: Any, blocks: int, is_written: bool = False) -> list[Regio
 
 def region_of(message: Any, is_written: bool = False) -> Region:
     """Return the elements that a message in any of mpi4py's notations names."""
-    if type(message) is np.ndarray and message.ndim == 1 and message.flags.carray and message.dtype in NUMBERS:
-        return message
+    if isinstance(message, np.ndarray) and message.ndim == 1 and message.flags.carray and message.dtype in NUMBERS:
+        return np.asarray(message)
     return blocks_of(message, 1, is_written)[0]
 
 

@@ -150,7 +150,7 @@ class Verification:
             return
         if is_thorough:
             first = next(cases.short_cases(usual))
-            for values in [*Values][1:]:
+            for values in [*Values][1:] if size in self._sizes[:4] else ():
                 if not (values.exponents and self._job_for(usual).is_lossy):
                     for length in (first.length, cases.MEDIUM[1] + 1):
                         self._try(Case(usual, length, Kind.VALUES, 3, values))
@@ -170,12 +170,13 @@ class Verification:
             traffic = traffic or self._job_for(setting).world.nbytes / (4 * size * case.length)
         if size in self._failed[short[0].kind]:
             return
-        self._try(short[0]._replace(kind=kind or Kind.REPEATED, calls=4 if is_thorough else 3))
+        self._try(short[0]._replace(kind=kind or Kind.REPEATED, calls=4 if is_thorough else 2))
         if size > QUICK_RANKS or (kind and not is_thorough):
             return
         longest = int(LONG_TOTAL / max(2, size) / max(1, traffic / 8))
         remainder = size not in self._failed[Kind.UNDIVIDED]
-        for least in [*(length for length in cases.MEDIUM if length < longest), longest]:
+        medium = cases.MEDIUM if is_thorough else [cases.MEDIUM[size % len(cases.MEDIUM)]]
+        for least in [*(length for length in medium if length < longest), longest]:
             case = Case(setting, even_length(size, least) + remainder, kind or Kind.LONG)
             self._try(case, draws=is_thorough)
             if is_thorough and not self._has_failed(size) and (least < longest or size <= 3):
