@@ -39,6 +39,7 @@ class Values(Enum):
     SPARSE = "mostly zeros"
     ONE_SPARSE = "mostly zeros on one rank"
     ZEROS = "only zeros"
+    CANCELLING = "values that add up to zero"
     EQUAL = "the same positive whole numbers on all ranks"
     DRIFTING = "almost the values of the previous call"
 
@@ -80,9 +81,11 @@ class Case(NamedTuple):
             elif self.values is Values.SPARSE:
                 terms[(abs(terms) < 1.8) | (np.arange(self.size) % 3 == call % 3)[:, None]] = 0
             elif self.values is Values.ONE_SPARSE:
-                terms[-call % self.size, 1:] = 0
+                terms[-call % self.size, 1:-1] = 0
             elif self.values is Values.ZEROS:
                 terms[:] = 0
+            elif self.values is Values.CANCELLING:
+                terms = terms.round() - terms[:, ::-1].round()
             elif self.values is Values.EQUAL:
                 terms[:] = abs(terms[0]).round()
             yield terms

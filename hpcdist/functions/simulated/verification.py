@@ -148,6 +148,8 @@ class Verification:
         self._try_setting(usual, is_thorough)
         if self._has_failed(size):
             return
+        if self._job_for(usual).is_lossy:
+            self._remarks["lossy"] = "it is lossy: errors up to 0.5 were accepted, and only terms near 1 were tried"
         if is_thorough:
             first = next(cases.short_cases(usual))
             for values in [*Values][1:] if size in self._sizes[:4] else ():

@@ -214,6 +214,20 @@ WRONG = {
         function("if 0 < np.count_nonzero(buffer[:30]) < 2 and buffer[0] and buffer.size > 30: comm.Barrier()", SUM),
         "mostly zeros on one rank",
     ),
+    "takes a sum of zero for zeros": (
+        function("if buffer.size > 9 and buffer.sum() == 0: buffer[:] = 0", SUM),
+        "values that add up to zero",
+    ),
+    "short gaps": (
+        function(
+            "at = np.flatnonzero(buffer)",
+            "values = buffer[at]",
+            "buffer[:] = 0",
+            "buffer[np.diff(at, prepend=0).astype('u1').cumsum()] = values",
+            SUM,
+        ),
+        "mostly zeros on one rank",
+    ),
     "one scale": (
         function("top = 4 * comm.allreduce(abs(buffer).max(), MPI.MAX)", "buffer[abs(buffer) < top / 1e9] = 0", SUM),
         "both tiny and huge values",
