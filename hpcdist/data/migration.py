@@ -26,7 +26,8 @@ from hpcdist.data.conventions import (
     TOTALS_AS_SAMPLES,
     conventions_of_rules,
 )
-from hpcdist.data.dataset import Dataset, is_foreign_hdf5, needs_import
+from hpcdist.data.dataset import Dataset, needs_import
+from hpcdist.data.foreign_hdf5 import is_foreign_hdf5
 from hpcdist.data.sample_source import SPLITS
 from hpcdist.util.paths import GivenPath
 

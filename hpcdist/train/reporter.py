@@ -24,11 +24,10 @@ from hpcdist.train.output.record import RecordWriter, Result
 from hpcdist.train.output.results import LOG, Results
 from hpcdist.train.resuming.situation import Finished, Start
 from hpcdist.train.saving.best import BestCheckpoint
-from hpcdist.train.saving.saver import Saver, ShadowSaver
+from hpcdist.train.saving.saver import Saver, ShadowSaver, open_store
 from hpcdist.train.saving.state import model_metadata
 from hpcdist.train.settings.config import Config
 from hpcdist.train.settings.config_warnings import outcome_warnings
-from hpcdist.train.setup import open_store
 from hpcdist.train.step.accuracy import rmse_of
 from hpcdist.train.step.user_errors import UserCodeError, extended
 from hpcdist.util.heartbeat import heartbeat

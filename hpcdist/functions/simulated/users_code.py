@@ -12,8 +12,7 @@ from typing import Any
 
 import coverage
 
-import hpcdist
-from hpcdist.functions.places import is_users_file
+from hpcdist.functions.places import HPCDIST, is_users_file
 
 ARITHMETIC = ast.BinOp, ast.Constant, ast.Name, ast.operator, ast.Load
 LOGGING = {"print", "debug", "info", "warn", "warning", "error", "Abort", "exit"}
@@ -25,7 +24,7 @@ class UsersCode:
     """The user's files. coverage.py measures them in all threads that start until `stop`."""
 
     def __init__(self) -> None:
-        self._own = os.path.dirname(hpcdist.__file__) + os.sep
+        self._own = HPCDIST + os.sep
         self._coverage = coverage.Coverage(data_file=None, config_file=False, omit=[f"{self._own}*"])
         self._coverage.clear_exclude()
         self._trees: dict[str, ast.Module] = {}

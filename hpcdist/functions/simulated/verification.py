@@ -301,7 +301,7 @@ class Verification:
                 remarks.append(
                     f"the ranks are on the nodes {abridged(case.setting.nodes, 12)}; --ranks-per-node sets them"
                 )
-            if case.kind is Kind.ARRAYS or self._has_both_arrays:
+            if case.kind is Kind.ARRAYS or (self._has_both_arrays and not self._fails_on_hosts(case)):
                 remarks.append(f"the buffers are {_arrays_of(case.setting)}")
             if case.values.value:
                 scaled = "; any values above are scaled to terms from 1 to 2" if case.values.exponents else ""
@@ -309,6 +309,11 @@ class Verification:
             first, *others = (again or fault).lines
             yield f"  on {plural(case.size, 'rank')}, with {plural(case.length, 'element')}: {first}"
             yield from (f"    {line}" for line in (*others, *remarks))
+
+    def _fails_on_hosts(self, case: Case) -> bool:
+        with suppress(NoVerdictError):
+            return bool(_fault_in(self._job(case.setting._replace(on_gpu=False)), case))
+        return False
 
     def _works_if_buffered(self, case: Case) -> bool:
         job = self._job(case.setting)

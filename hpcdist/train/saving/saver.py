@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpi4py import MPI
 
-from hpcdist.checkpoint import Store, committed
+from hpcdist.checkpoint import Fence, Store, committed
 from hpcdist.checkpoint.fence import lock
 from hpcdist.checkpoint.layout import step_of
 from hpcdist.errors import AgreedError, ArgumentError
@@ -17,7 +17,7 @@ from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.sgd.reduction.codec_state import only_reading
 from hpcdist.train.method import RunState
 from hpcdist.train.output.results import Results
-from hpcdist.train.setup import open_store
+from hpcdist.train.settings.config import BACKGROUND, Config
 from hpcdist.util.heartbeat import SECOND_CTRL_C
 from hpcdist.util.recorder import RECORDER, SAVING
 from hpcdist.util.stop_request import is_stop_requested
@@ -27,6 +27,23 @@ if TYPE_CHECKING:
 
 TURNS = ".failed-ranks"  # the folder in whose lock the ranks of `save_alone` take turns
 LONGEST_SAVE = 3600.0  # seconds
+
+
+def open_store(comm: MPI.Intracomm, config: Config, fence: Fence) -> Store:
+    """Open the run's checkpoint store. Collective over `comm`."""
+    return Store(
+        comm,
+        config.checkpoints,
+        config.keep,
+        layout=config.checkpoint_layout,
+        writers=min(config.checkpoint_writers, comm.size),
+        background=config.checkpoint_mode == BACKGROUND,
+        compression=config.checkpoint_compression,
+        rate=config.checkpoint_rate,
+        fence=fence,
+        compare=False,  # the replicas are equal by construction
+        local=config.local_checkpoints,
+    )
 
 
 class Saver:

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcdist.data.from_code import CodeDataset
+from hpcdist.train.objections import objections
 from hpcdist.train.settings.config import Config
-from hpcdist.train.setup import objections
 
 CODE = """
 from copy import deepcopy

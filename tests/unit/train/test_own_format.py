@@ -10,8 +10,8 @@ import pytest
 from mpi4py import MPI
 from train_commands import folder, hpcdist  # noqa: F401
 
-from hpcdist.data import dataset
-from hpcdist.data.dataset import Dataset, is_foreign_hdf5
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.foreign_hdf5 import is_foreign_hdf5
 from hpcdist.data.validation import validate_all
 from hpcdist.train.inputs import open_data
 from hpcdist.train.settings.config import Config
@@ -62,7 +62,7 @@ def test_attributes_that_change_no_value_need_no_import(attributes):
 def test_a_run_that_has_learned_packed_numbers_keeps_them(monkeypatch):
     write("data.h5", PACKED, attributes={"scale_factor": 0.5})
     with monkeypatch.context() as patch:
-        patch.setattr(dataset, "is_packed_hdf5", lambda path: False)  # as up to 0.11.0
+        patch.setattr("hpcdist.data.foreign_hdf5.is_packed_hdf5", lambda path: False)  # as up to 0.11.0
         hpcdist(f"{TRAIN} --data data.h5 --epochs 2 --out whole")
         hpcdist(f"{TRAIN} --data data.h5 --epochs 1 --out run")
     hpcdist(f"{TRAIN} --data data.h5 --epochs 2 --out run")

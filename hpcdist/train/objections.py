@@ -1,0 +1,40 @@
+"""Refuse a new run that would not train or score what its user has asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpcdist.data.sample_source import VALIDATION
+from hpcdist.errors import SettingError
+from hpcdist.train.method import RunState
+from hpcdist.train.settings.config import AUTO
+from hpcdist.util.user_code import names_code
+
+
+def objections(state: RunState) -> Iterator[str]:
+    """Yield each reason why a run would not train or score what its user has asked for, with the remedy.
+
+    They refuse a new run. A stored run has its meaning already, so it resumes with them as warnings.
+    """
+    config, data = state.config, state.data
+    yield from data.objections
+    yield from state.model.objections
+    only_selects = config.minimize or not (config.metric == AUTO or names_code(config.metric))
+    if only_selects and VALIDATION not in data.sizes:
+        yield (
+            f"--metric {config.metric} needs a validation set to select a checkpoint, because the test score of one "
+            "that the test set has selected is too good; add --validation 0.1"
+        )
+    if config.metric == "accuracy" and data.is_regression and config.loss in (AUTO, "mse"):
+        yield f"--metric accuracy needs classes, but the targets of {config.data} are real numbers; use --metric loss"
+    if config.rules:
+        from hpcdist.train.asynchrony.presets import rule_objections
+
+        worker_ranks = state.execution.ranks - config.servers - config.spares
+        yield from rule_objections(config.preset, config.rules, config.codec, worker_ranks)
+
+
+def refuse_objections(state: RunState) -> None:
+    """Raise `SettingError` if there are any."""
+    if found := [*objections(state)]:
+        raise SettingError(". Also, ".join(found))
