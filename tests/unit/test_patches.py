@@ -10,7 +10,7 @@ SOURCE = ROOT / "hpcdist"
 PATCHES = re.compile(
     r"^\s*(?:sys\.(?:excepthook|exit)|(?:c10d|torch|dist|MPI|cupy|cuda|h5py|np|multiprocessing|threading)\.[\w.]+"
     r"|\w+\.__(?:next|iter|call|new|init)__|vars\(module\)\[\"_[a-z]\w+\"\]) = "
-    r"|setattr\((?:owner|kind|sys\.modules)|PyType_Modified",
+    r"|setattr\((?:owner|kind|sys\.modules)|PyType_Modified|signal\.signal\(PING",
     re.MULTILINE,
 )
 
