@@ -103,3 +103,11 @@ def test_a_deadlock_ends_an_own_loop(tmp_path, obstacle):
     hung = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert hung.returncode == 70, hung.stderr
     assert "loop.py:9" in hung.stderr.partition("deadlock: no MPI call")[2], hung.stderr
+
+
+def test_a_function_that_becomes_wrong_during_training_fails_the_run(tmp_path):
+    (tmp_path / "own.py").write_text(CODE + "    buffer *= 1 + (STEPS[0] > 9)\n")
+    failed = train(tmp_path, "failed", 2)
+    assert failed.returncode == 1, failed.stderr
+    assert "wrong after training" in " ".join(failed.stderr.split())
+    assert not (tmp_path / "failed/summary.json").exists()
