@@ -27,7 +27,7 @@ def has_non_finite(gradient: Any) -> Any:
     """Return whether a flat gradient holds NaN or an infinity, as a scalar on its device. This does not synchronize."""
     if isinstance(gradient, np.ndarray):  # einsum is NumPy's fastest sum that starts no threads
         return not np.isfinite(np.einsum("i->", gradient))
-    return ~np.isfinite(gradient).all()
+    return ~np.isfinite(gradient.sum())  # unlike a test of each element, this needs no second array
 
 
 class LossTrend:

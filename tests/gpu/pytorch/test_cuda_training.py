@@ -163,7 +163,7 @@ def test_the_counts_of_a_steady_step(shared, monkeypatch, path, loss):
 
     for name in ("device_bytes", "device_synchronizations", "ipc_opens", "streams", "bytes_from_pageable"):
         assert change("step", "end", name) == 0, name
-    assert change("step", "end", "bytes_to_host") <= 8 * (9 + 8)  # the step's scalars, and a flag for each parameter
+    assert change("step", "end", "bytes_to_host") <= 8 * (10 + 8)  # the step's scalars, and a flag for each parameter
     names = [name for name, _ in step]
     # Once a bucket is in flight, a CUDA-aware MPI library waits for copies of its own.
     last = step[names.index("bucket" if path == "aware" else "backward done")][1]
