@@ -148,12 +148,14 @@ def test_written_blank_samples_are_accepted(blank):
     x = np.tile(X, 1024)
     x[blank] = 0
     write(x=x)
-    Dataset(PATH).close()
+    with Dataset(PATH) as data:
+        assert data.sizes["train"] == len(x)
 
 
 def test_a_blank_class_may_come_last():
     write(x=X * (np.arange(400) < 200)[:, None], y=(np.arange(400) < 200).astype(int))
-    Dataset(PATH).close()
+    with Dataset(PATH) as data:
+        assert data.sizes["train"] == 400
 
 
 @pytest.mark.parametrize("kind", ["blank samples", "sorted labels"])
@@ -163,4 +165,5 @@ def test_a_copy_that_turns_zeros_into_holes_is_accepted(kind):
     else:
         write(x=np.ones((100_000, 1), "u1"), y=np.repeat([1, 0], 50_000))
     subprocess.run(["cp", "--sparse=always", PATH, "sparse.h5"], check=True)
-    Dataset(Path("sparse.h5")).close()
+    with Dataset(PATH) as original, Dataset(Path("sparse.h5")) as copy:
+        assert copy.sizes == original.sizes
