@@ -30,7 +30,7 @@ class Kind(Enum):
 
 
 class Values(Enum):
-    """What the buffers hold."""
+    """The kinds of values in the buffers."""
 
     USUAL = ""
     TINY = "tiny values"
@@ -50,7 +50,7 @@ class Values(Enum):
 
 
 class Setting(NamedTuple):
-    """What stays the same in a job: the node of each rank, and the type of the buffers."""
+    """The constants of a job: the node of each rank, and the type of the buffers."""
 
     nodes: tuple[int, ...]
     on_gpu: bool = False

@@ -1,4 +1,4 @@
-"""What a simulated communicator is and holds, apart from its messages and collectives."""
+"""The state and attributes of a simulated communicator, apart from its messages and collectives."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LARGEST_TAG = 32767  # all that the standard promises
 
 
 class _Callbacks(NamedTuple):
-    """What happens to the attributes of one key at a `Dup` and at their deletion."""
+    """The callbacks that copy and delete the attributes of one key."""
 
     copy: Callable[..., Any] | bool | None
     delete: Callable[..., Any] | bool | None
@@ -29,7 +29,7 @@ class _Callbacks(NamedTuple):
 
 @dataclass
 class Local:
-    """What one rank keeps with a communicator. `kind` is the class of the objects that MPI returns for it."""
+    """One rank's state for a communicator. `kind` is the class of the objects that MPI returns for it."""
 
     kind: type[Communicator]
     handle: int

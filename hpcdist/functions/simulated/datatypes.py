@@ -46,7 +46,7 @@ COMBINERS += " DARRAY VALUE_INDEX F90_INTEGER F90_REAL F90_COMPLEX"
 
 @dataclass(eq=False)
 class Layout:
-    """What a datatype stands for. All distances are in bytes.
+    """The memory layout of a datatype. All distances are in bytes.
 
     Attributes:
         dtype: That of the elements. If they differ, it is `BYTE`, and the layout `is_mixed`.

@@ -1,4 +1,4 @@
-"""What mpi4py's datatypes, requests and messages have in common, and the exception of a call that MPI refuses."""
+"""The base of mpi4py's datatypes, requests and messages, and the exception of a call that MPI refuses."""
 
 from __future__ import annotations
 

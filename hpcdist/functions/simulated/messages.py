@@ -178,7 +178,7 @@ class Send(Operation):
         self.allow_completion()
 
     def free(self) -> None:
-        """Let the send go on without its request."""
+        """Let the send continue without its request."""
         self.rank.world.note_race("Free")
         self.is_freed = True
         self.close()

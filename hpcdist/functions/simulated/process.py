@@ -20,7 +20,7 @@ UNWANTED = ("HPCDIST_DROPIN", "HPCDIST_TIMELINE")
 
 
 class Verdict(NamedTuple):
-    """What was checked of a function in which no fault was found.
+    """The report on a function in which no fault was found.
 
     Attributes:
         sizes: The rank counts that it supports.

@@ -242,7 +242,7 @@ class Operation(Polled):
 
 
 class _Started(list[Operation]):
-    """What a request stands for: an operation, the two of `Isendrecv`, or none while it is inactive."""
+    """The operations of a request: one, the two of `Isendrecv`, or none while it is inactive."""
 
     begin: Callable[[], Request] | None = None  # starts a persistent request
 

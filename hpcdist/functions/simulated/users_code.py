@@ -1,4 +1,4 @@
-"""What the user's source tells about a function: the numbers that it names, and the lines that no call has reached."""
+"""Analyze the user's source: the numbers that it names, and the lines that no call has reached."""
 
 from __future__ import annotations
 
