@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ from matplotlib.ticker import LogLocator
 
 from hpcdist.algorithms.custom import MAIN, is_explicit, is_own_function
 from hpcdist.device.paths import AWARE, HOST, STAGED
-from hpcdist.sweep import tune
+from hpcdist.sweep import kinds, tune
 from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
 from hpcdist.sweep.record import (
     CALL,
@@ -33,6 +34,7 @@ from hpcdist.sweep.record import (
     of_library,
     ranked,
     short_names,
+    slow_motion_notes,
 )
 from hpcdist.sweep.styles import Style, is_baseline, styles_of
 from hpcdist.util import charts
@@ -40,7 +42,7 @@ from hpcdist.util.sampling import Spread
 
 MODEL = "predicted"  # label of the dotted lines, each in the colour of its algorithm
 OTHERS = "others"  # label of the thin grey lines
-FASTEST = "clearly fastest of hpcdist"  # label of the rings around the best time of an hpcdist algorithm
+FASTEST = "clearly fastest of its kind"  # label of the rings around the best time on the engine, or of plain code
 UNPAIRED = "not known to be from the same rounds"
 BANDS = "Bands show the spread of the samples"
 FEW = 3  # curves of hpcdist, up to which the predictions are drawn too
@@ -92,6 +94,7 @@ def write(
 
 def busbw(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
     """Plot bus bandwidth beside latency, with one row per combination of ranks, dtype, operation and data path."""
+    records = [record.at_nominal_speed() for record in records]
     cases = by_route(records, _case)
     grid = charts.panels(2 * len(cases), (4.6, 3.6), (3.4 if gpus else 2.4, 0.6), sharey="col")
     styles = styles or styles_of(row.algorithm for row in records)
@@ -117,6 +120,21 @@ def logarithmic(axes: Axes, label: str) -> None:
     if high < 500 * low:  # the powers of ten alone may give a single label
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.7g}")
+
+
+def over_counts(axes: Axes, counts: Iterable[int], points: Mapping[int, Spread], **style: Any) -> None:
+    """Plot `points` by rank count, with a gap at each of the ascending `counts` that they lack."""
+    for is_measured, run in groupby(counts, points.__contains__):
+        if is_measured:
+            places = [*run]
+            charts.with_band(axes, places, [points[place] for place in places], **style)
+            style.pop("label", None)
+
+
+def notes_of(records: Sequence[Record]) -> str:
+    """Return the further lines of a title: on slow motion, and on plain code beside the engine."""
+    captions = [kinds.CAPTION] if len(kinds.by_kind(records)) > 1 else []
+    return "".join(f"\n{note}" for note in (*slow_motion_notes(records), *captions))
 
 
 def ratios(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
@@ -152,10 +170,11 @@ def leading(records: Sequence[Record]) -> list[Record]:
 
 
 def _winners(records: Sequence[Record], only_clear: bool = False) -> list[Record]:
-    """Return the fastest correct result of an hpcdist algorithm for each panel and size."""
+    """Return the fastest correct result of an hpcdist algorithm for each panel, size and kind."""
     ours = [record for record in tune.correct_records(records) if not of_library(record.algorithm)]
     rankings = map(ranked, by_route(ours, lambda record: (_case(record), record.nbytes)))
-    return [rows[0] for rows in rankings if not only_clear or (is_paired(rows) and len(leaders(rows)) == 1)]
+    rivals = [rows for ranking in rankings for rows in kinds.by_kind(ranking).values()]
+    return [rows[0] for rows in rivals if not only_clear or (is_paired(rows) and len(leaders(rows)) == 1 < len(rows))]
 
 
 def _is_one_place(records: Sequence[Record]) -> bool:
@@ -193,6 +212,7 @@ def _title(records: Sequence[Record], gpus: Sequence[str]) -> str:
     where = f" on {_ranks(records[0])}" if _is_one_place(records) else ""
     libraries = "; ".join(dict.fromkeys(record.library for record in records))
     title = f"{' and '.join(what.rsplit(', ', 1))}{where}, {placement.replace('_', ' ')} ({libraries})\n{BANDS}"
+    title += notes_of(records)
     if not (on_gpus := [record for record in records if record.memory != HOST]):
         return title
     whose = " of hpcdist's algorithms" if routes_of(on_gpus) else ""
@@ -269,7 +289,8 @@ def _curves(panel: Sequence[Record], styles: Mapping[str, Style]) -> dict[str, C
             }
         if algorithm.startswith(CALL) and path == STAGED:
             style = style | STAGED_CALL
-        label = label_of(short[name], points[0]) + " (WRONG)" * any(each.wrong for each in points)
+        label = label_of(short[name] + kinds.mark(algorithm, styles), points[0])
+        label += " (WRONG)" * any(each.wrong for each in points)
         curves[label] = Curve(algorithm, sorted(points, key=lambda record: record.nbytes), style)
     return curves
 

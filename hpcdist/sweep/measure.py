@@ -57,6 +57,7 @@ from hpcdist.sweep.record import CALL, FIXED, grouped, is_schedule, of_library
 from hpcdist.sweep.timing import LEAST_SAMPLES, LONG_CALL, SamplingBudget, collector_paused, sample
 from hpcdist.sweep.validation import Expected, Mismatch, bits, expected_result, gather_mismatches, load
 from hpcdist.transport.mpi import transport_of
+from hpcdist.util.recorder import CallSpans
 from hpcdist.util.sampling import order
 from hpcdist.util.stop_request import StopRequest
 
@@ -336,6 +337,8 @@ class Bench:
         collective = self.point.collective
         comm = self.comm.Dup()
         call = ExplicitRun(algorithm, comm, self.target, collective)
+        if track := transport_of(self.comm).track(-1):  # no plan has this tag
+            call.record_with(CallSpans(track, f"{collective} by {algorithm}", self.point.nbytes, synchronizes=True))
         case = Case(algorithm, IN_PLACE, call, path=path if self.accelerator else HOST, own_comm=comm)
         if collective != ALLREDUCE:
             self.buffers.fill(self.target, 0)

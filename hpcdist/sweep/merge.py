@@ -163,6 +163,8 @@ def collect(
     for key, what in (("mpi", "MPI libraries"), ("cpu", "processors"), ("link_rate", "link rates in bytes/s")):
         if len(kinds := {str(head["machine"][key]) for head, _ in reports if head["machine"].get(key)}) > 1:
             note(f"warning: the sweeps have different {what}: {'; '.join(sorted(kinds))}")
+    if len(slowdowns := {record.slowdown for record in records if record.nodes > 1}) > 1:
+        note(f"warning: the sweeps have different slowdowns: {'; '.join(f'{each:g}' for each in sorted(slowdowns))}")
     rivals = grouped(latest.values(), lambda pair: _comparison(pair[0])).values()
     if mixed := sum(len({owner for _, owner in pairs}) > 1 for pairs in rivals):
         note(f"warning: at {plural(mixed, 'size')}, the algorithms are from different sweeps, so drift may decide")

@@ -11,7 +11,7 @@ from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_custom, is_explicit
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
-from hpcdist.sweep import deviation, tune
+from hpcdist.sweep import deviation, kinds, tune
 from hpcdist.sweep.collectives import (
     ALLREDUCE,
     BLOCKING,
@@ -40,6 +40,7 @@ from hpcdist.sweep.record import (
     outcome,
     ranked,
     segment_name,
+    slow_motion_notes,
     verdicts,
 )
 from hpcdist.util.sampling import digits
@@ -147,7 +148,7 @@ def foot(records: Sequence[Record], failing: Iterable[str] = ()) -> Iterator[str
 
 
 def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Iterator[str]:
-    """Yield the summary that ends a sweep's output: the fastest hpcdist algorithm per size, and the libraries' times.
+    """Yield the summary that ends a sweep's output: the fastest of each kind per size, and the libraries' times.
 
     A second line has the unbeaten algorithms, explicit code, and those that the user has `asked` for.
     """
@@ -155,7 +156,8 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
     results = compared(tune.correct_records(records))
     of_mpi = grouped((row for row in results if row.algorithm.startswith((CALL, FIXED))), _place)
     remarks = set()
-    for block in by_route(results, _conditions):
+    has_plain = any(is_explicit(row.algorithm) for row in results)
+    for kind, block, wanted in _tables(results, asked):
         first = block[0]
         has_nccl = any(record.algorithm in NCCL_CALLS.values() for record in block)
         if all(of_library(record.algorithm) for record in block):
@@ -165,27 +167,36 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
         yield "#"
         has_own = any(is_custom(record.algorithm) for record in block)
         title, ours = ("algorithm", "time") if has_own else ("hpcdist algorithm", "hpcdist")
+        title += f" {kinds.WHERE[kind]}" if has_plain else ""
         width = max(NAME_WIDTH, *(len(record.algorithm) for record in block if not of_library(record.algorithm)))
         yield f"# Fastest {title}: {COLLECTIVES[first.collective].words}, {', '.join(where)}"
         yield from {f"#   MPI: {_path(r)}" for r in block if r.memory != HOST and r.algorithm.startswith(CALL)}
         header = ANSWER.format("size", "algorithm", "segment", f"{ours} (us)", "MPI (us)", f"{ours} / MPI", width=width)
         yield header + WITH_NCCL.format("NCCL (us)", f"{ours} / NCCL") if has_nccl else header
-        wanted = [
-            name for name in asked or named(block) if has_algorithm(first.collective, name) and not of_library(name)
-        ]
         absent = {name: "WRONG" if (first.collective, name) in wrong else "skipped" for name in wanted}
         for _, rows in sorted(grouped(block, lambda r: r.nbytes).items()):
             yield from _best(ranked(rows), of_mpi.get(_place(rows[0]), ()), has_nccl, absent, width)
             remarks |= {KEY} if is_paired(rows) else {KEY, UNPAIRED_KEY}
     for remark in sorted(remarks, reverse=True):
         yield from comment(remark)
-    for remark in _what_was_timed(results) if remarks else ():
+    for remark in (*(_what_was_timed(results) if remarks else ()), *slow_motion_notes(records)):
         yield from comment(remark)
     measured = {record.algorithm for record in records}
     if skipped := [name for name in asked if name not in measured]:
         yield from comment(f"Skipped, for the reasons in the notes above: {', '.join(skipped)}")
     if wrong:
         yield from comment(f"Not compared, because of WRONG results: {', '.join(sorted({name for _, name in wrong}))}")
+
+
+def _tables(results: Sequence[Record], asked: Sequence[str]) -> Iterator[tuple[str, list[Record], list[str]]]:
+    """Yield the kind of each table of the summary, its results, and the algorithms that it must mention."""
+    for alike in grouped(results, lambda row: (_conditions(row), row.memory)).values():
+        names = [name for name in asked or named(alike) if has_algorithm(alike[0].collective, name)]
+        groups = kinds.by_kind(sorted(alike, key=lambda row: of_library(row.algorithm)))
+        for kind, rivals in groups.items():
+            others = groups.keys() - {kind}
+            wanted = [name for name in names if not of_library(name) and kinds.kind_of(name) not in others]
+            yield from ((kind, block, wanted) for block in by_route(rivals, _conditions))
 
 
 def _conditions(record: Record) -> tuple:
@@ -267,6 +278,8 @@ def _what_was_timed(results: Sequence[Record]) -> Iterator[str]:
     """Yield what a reader of the summary must know about its baselines and its explicit code."""
     names = {row.algorithm for row in results}
     calls = [row for row in results if row.algorithm.startswith(CALL)]
+    if why := kinds.explanation(sorted(names)):
+        yield why
     if calls:
         yield (
             "MPI is the library's default algorithm, called through mpi4py: small arrays take about a microsecond "

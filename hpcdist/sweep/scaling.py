@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
@@ -12,11 +13,11 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure, SubFigure
 from matplotlib.patches import Patch, Rectangle
 
-from hpcdist.algorithms.custom import MAIN, is_explicit
+from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, MAIN
 from hpcdist.device.paths import HOST
-from hpcdist.sweep import tune
+from hpcdist.sweep import kinds, tune
 from hpcdist.sweep.collectives import COLLECTIVES, WITH_PHASES
-from hpcdist.sweep.figure import BANDS, UNPAIRED, label_of, logarithmic, routes_of
+from hpcdist.sweep.figure import BANDS, UNPAIRED, label_of, logarithmic, notes_of, over_counts, routes_of
 from hpcdist.sweep.record import (
     CALL,
     FASTEST,
@@ -48,7 +49,8 @@ HATCHES = {TIE: "//", UNDECIDED: ".."}
 KEYS = {TIE: "or (ratio): a tie, within 5 %", UNDECIDED: "or ~ratio: undecided, within the spread"}
 SAME = "on a power of two, binary_blocks\nis halving_doubling"
 OPACITY = 0.65
-WIDE_RANGE = 5  # bandwidths this far above the link's rate, as within a node, need a logarithmic axis
+TITLE_WIDTH = 60  # characters of a panel's title
+WIDE_RANGE = 5  # bandwidths this far from the link's rate, as within a node, need a logarithmic axis
 
 Results = Mapping[str, Record]  # by algorithm, fastest first
 Cells = Mapping[tuple[int, int], Results]  # by (ranks, bytes)
@@ -86,13 +88,14 @@ def write(records: Sequence[Record], head: Mapping[str, Any], path: Path) -> lis
 
 
 def draw(records: Sequence[Record], head: Mapping[str, Any], styles: Mapping[str, Style] | None = None) -> Figure:
-    """Return the figure of one collective, dtype, operation and timing mode, with four panels for each series."""
-    series = [*_series(records)]
-    figure = Figure(figsize=(11, 8.6 * len(series)), layout="constrained")
+    """Return the figure of one collective, dtype, operation and timing mode, with a part for each series."""
+    series = [*_series([row.at_nominal_speed() for row in records])]
+    heights = [3.8 + 4.8 * len(kinds.by_kind(rows)) for rows in series]
+    figure = Figure(figsize=(11, sum(heights)), layout="constrained")
     network = head["machine"].get("network") or {}
     gpus = gpus_of([head["machine"]])
     styles = styles or styles_of(row.algorithm for row in records)
-    parts = figure.subfigures(len(series), squeeze=False)
+    parts = figure.subfigures(len(series), squeeze=False, height_ratios=heights)
     for part, rows in zip(parts.flat, series, strict=True):
         link = _link(head) if any(row.nodes > 1 for row in rows) else None
         _draw_series(part, rows, styles, link, "virtual hosts" if network.get("virtual") else "nodes")
@@ -137,7 +140,7 @@ def _title(rows: Sequence[Record], network: Mapping[str, Any], gpus: Iterable[st
         where.append(f"transport: {network.get('transport')}")
     if network.get("virtual"):
         where.append("virtual hosts that share the cores of one machine")
-    return f"{what}\n{', '.join(where)}"
+    return f"{what}\n{', '.join(where)}{notes_of(rows)}"
 
 
 def cells_of(rows: Sequence[Record]) -> Cells:
@@ -159,23 +162,21 @@ def _nominal_size(row: Record) -> int:
 def _draw_series(
     part: SubFigure, rows: Sequence[Record], all_styles: Mapping[str, Style], link: Link | None, unit: str
 ) -> None:
-    (bandwidth, latency), (among_main, among_all) = part.subplots(2, 2, height_ratios=(1, 1.25))
+    groups = kinds.by_kind(rows)
+    (bandwidth, latency), *maps = part.subplots(1 + len(groups), 2, height_ratios=(1, *[1.25] * len(groups)))
     cells = cells_of(rows)
     names = [*dict.fromkeys(row.algorithm for row in rows)]
     libraries = sorted(filter(is_baseline, names))
-    own = [name for name in names if name not in libraries]
-    main = [name for name in MAIN if name in own and rows[0].collective in WITH_PHASES]
-    if len(main) < 2:
-        main = [*dict.fromkeys(main + own)][: len(MAIN)]
-    wanted = sorted((name for name in named(rows) if name in own), key=is_explicit)
-    styles = {name: all_styles[name] for name in (*main, *wanted, *libraries)}
+    wanted = [name for group in groups.values() for name in (*_main(group), *named(group)) if name not in libraries]
+    styles = {name: all_styles[name] for name in (*wanted, *libraries)}
 
     smallest, largest = _sizes_of_curves(cells, [*styles])
     _curves(bandwidth, cells, largest, "busbw_spread", styles)
     bandwidth.set_title(f"Bandwidth at {format_bytes(largest)} (higher is better)", loc="left", fontsize="medium")
+    peak = bandwidth.dataLim.ymax
     if link:
         bandwidth.axhline(link.rate, color="black", linestyle=":", label=link.label)
-    if link and bandwidth.dataLim.ymax > WIDE_RANGE * link.rate:
+    if link and not link.rate / WIDE_RANGE <= peak <= WIDE_RANGE * link.rate:
         logarithmic(bandwidth, "bus bandwidth [GB/s]")
     else:
         bandwidth.set(ylabel="bus bandwidth [GB/s]", ylim=(0, 1.08 * bandwidth.dataLim.ymax))
@@ -186,15 +187,26 @@ def _draw_series(
 
     colours = {name: all_styles[name]["color"] for name in (*styles, *names)}
     colours |= {name: MPI_CELL for name in libraries if name.startswith(CALL)}
-    _winners(among_main, cells, main, (), colours)
-    title = f"Fastest of {', '.join(short_names(main).values())},\nand its speed-up over the slowest"
-    among_main.set_title(title, loc="left", fontsize="medium")
-    _winners(among_all, cells, names, libraries if own else (), colours)
     baseline = f"the default {libraries[0]}" if len(libraries) == 1 else "the faster library's default"
-    title = f"hpcdist's best speed-up over {baseline}" if libraries and own else "its speed-up over the slowest"
-    among_all.set_title(f"Fastest of all,\nand {title}", loc="left", fontsize="medium")
+    for (kind, group), (among_main, among_all) in zip(groups.items(), maps, strict=True):
+        main = _main(group)
+        _winners(among_main, cells, main, (), colours)
+        title = textwrap.fill(f"Fastest of {', '.join(short_names(main).values())},", TITLE_WIDTH)
+        among_main.set_title(f"{title}\nand its speed-up over the slowest", loc="left", fontsize="medium")
+        among_main.set_visible(len(main) > 1 or len(groups) == 1)
+        _winners(among_all, cells, [*{row.algorithm for row in group}], libraries if main else (), colours)
+        where = f" {kinds.WHERE[kind]}" if kinds.PLAIN in groups else ""
+        title = f"the best speed-up over {baseline}" if libraries and main else "its speed-up over the slowest"
+        among_all.set_title(f"Fastest of all{where},\nand {title}", loc="left", fontsize="medium")
     for axes in part.axes:
-        charts.over_ranks(axes, {row.ranks: row.nodes for row in rows}, unit, axes in (among_main, among_all))
+        charts.over_ranks(axes, {row.ranks: row.nodes for row in rows}, unit, axes not in (bandwidth, latency))
+
+
+def _main(rows: Sequence[Record]) -> list[str]:
+    """Return the three main algorithms among `rows` of one kind, or else the first that are no baseline."""
+    own = [*dict.fromkeys(row.algorithm for row in rows if not is_baseline(row.algorithm))]
+    main = [name for name in (*MAIN, *EXPLICIT_MAIN) if name in own and rows[0].collective in WITH_PHASES]
+    return main if len(main) > 1 else [*dict.fromkeys(main + own)][: len(MAIN)]
 
 
 def _sizes_of_curves(cells: Cells, names: Sequence[str]) -> tuple[int, int]:
@@ -220,21 +232,22 @@ def _curves(axes: Axes, cells: Cells, nbytes: int, field: str, styles: Mapping[s
     curves: dict[str, dict[int, Spread]] = {name: {} for name in (*styles, BEST_OTHER)}
     short = short_names(styles)
     labels = {}
-    for ranks in sorted({ranks for ranks, _ in cells}):
+    counts = sorted({ranks for ranks, _ in cells})
+    for ranks in counts:
         for name, row in cells.get((ranks, nbytes), {}).items():
-            labels[name] = label_of(short.get(name, name), row)
+            labels[name] = label_of(short.get(name, name) + kinds.mark(name, styles), row)
             curves[name if name in styles else BEST_OTHER].setdefault(ranks, getattr(row, field))
     for name, points in curves.items():
-        if points:
-            style = styles.get(name, {"color": "0.7", "marker": ".", "zorder": 1})
-            charts.with_band(axes, [*points], [*points.values()], label=labels.get(name, name), **style)
+        style = styles.get(name, {"color": "0.7", "marker": ".", "zorder": 1})
+        over_counts(axes, counts, points, label=labels.get(name, name), **style)
 
 
 def ranking(results: Results, names: Sequence[str]) -> list[Record]:
     """Return the results of `names`, fastest first. On a power of two, binary blocks is only halving-doubling again."""
     rows = [row for name, row in results.items() if name in names]
-    if "halving_doubling" in results and rows and rows[0].ranks.bit_count() == 1:
-        return [row for row in rows if row.algorithm != "binary_blocks"]
+    if rows and rows[0].ranks.bit_count() == 1:
+        twins = [f"{prefix}binary_blocks" for prefix in ("", EXPLICIT) if f"{prefix}halving_doubling" in results]
+        return [row for row in rows if row.algorithm not in twins]
     return rows
 
 

@@ -30,6 +30,7 @@ from hpcdist.util import atomic_files
 from hpcdist.util.shutdown import UNFINISHED
 from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.storage import exists, matching, patiently
+from hpcdist.util.text_files import printable, printable_lines
 
 BY_SIGNAL = 128  # exit codes above this
 MOST_MERGES = 3  # a job that is still saving will merge again itself
@@ -98,7 +99,7 @@ class Study:
         for note in self._merge_notes:
             self._echo(note)
         if self._figure_notes:
-            click.echo("\n".join(self._figure_notes))
+            click.echo(printable_lines(*self._figure_notes))
         if self.comm.rank == 0:
             self._print_files()
         return code
@@ -109,7 +110,8 @@ class Study:
         if TABLE in names:
             if not all(shape.is_whole for shape in self.shapes):
                 self._echo(ONLY_WHOLE_NODES)
-            click.echo(f"# To use the table: export HPCDIST_SELECTION={shlex.quote(str(self.folder / TABLE))}")
+            table = printable(shlex.quote(str(self.folder / TABLE)))
+            click.echo(f"# To use the table: export HPCDIST_SELECTION={table}")
 
     def _problem(self) -> str | None:
         if problem := self.options.problem_with_files() or self._options_for(self.shapes[0]).problem_with_files():
@@ -203,4 +205,4 @@ class Study:
 
     def _echo(self, text: str) -> None:
         if self.comm.rank == 0:
-            click.echo("\n".join(comment(text)))
+            click.echo(printable_lines(*comment(text)))

@@ -38,16 +38,17 @@ def _choose(path: Path) -> tuple[Launch, bool]:
     """Return the launch that has written the file `path`, and whether it is the newest. Print any others.
 
     In a folder, that is the newest launch of those with a record and the most ranks. It does not stand in for a rerun
-    without a record, but a job or a helper process that began beside it is no rerun.
+    without a record, but neither a job that began beside it nor a script that is still running is a rerun.
     """
     folder = path if path.is_dir() else path.parent
     launches = launches_in(folder, _warn)
     recorded = [launch for launch in launches if launch.files]
     wanted = [each for each in recorded if path == folder or any(path == file.path for file in each.files.values())]
     chosen = max(reversed(wanted), key=lambda launch: launch.size, default=None)
-    if path == folder and launches and not launches[-1].files:
-        problem = f"the newest launch in {folder} ({_describe(launches[-1])}) has left no record: {NO_RECORD}"
-        if launches[-1].began > max((launch.last_write for launch in recorded), default=0):
+    jobs = [launch for launch in launches if launch.files or not (recorded and launch.is_living_script)]
+    if path == folder and jobs and not jobs[-1].files:
+        problem = f"the newest launch in {folder} ({_describe(jobs[-1])}) has left no record: {NO_RECORD}"
+        if jobs[-1].began > max((launch.last_write for launch in recorded), default=0):
             advice = ["To explain an earlier launch, name its file:", *_listed(recorded)] if recorded else []
             raise ValueError(printable_lines(problem, *advice))
         _warn(problem)
@@ -112,7 +113,7 @@ def timeline(folder: Path) -> None:
     folder = folder if folder.is_dir() else folder.parent
     summary = summarize(recorded)
     summary["launch"] = {"began": launch.began / 1e9, "is_newest": is_newest, "unended_ranks": sorted(launch.unended)}
-    click.echo("\n".join(in_words(summary)))
+    click.echo(printable_lines(*in_words(summary)))
     path = folder / "summary.json"
     if path.exists() and b'"late_rank"' not in path.read_bytes():  # such as that of `hpcdist train`
         path = folder / "timeline-summary.json"

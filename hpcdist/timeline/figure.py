@@ -74,8 +74,9 @@ def draw(timeline: Timeline, path: Path, late_ranks: Sequence[int] = ()) -> None
 def _candidates(timeline: Timeline, events: Events) -> list[int]:
     """Return the IDs of the reductions, or else collectives, of the size that moves the most bytes, in their order."""
     calls = of_kind(events, *CALLS)
-    reduces = np.array(["reduce" in name for name in timeline.names])[calls["subject"]]
-    calls = calls.compress(reduces | ~reduces.any())
+    for preferred in ("reduce", ".py:"):  # of a sweep's algorithms, the user's own are of most interest
+        matches = np.array([preferred in name for name in timeline.names], bool)[calls["subject"]]
+        calls = calls.compress(matches | ~matches.any())
     if not len(calls):
         return []
     sizes, counts = np.unique(calls["nbytes"], return_counts=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import zipfile
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import psutil
 
 from hpcdist.timeline.migration import launch_of
 from hpcdist.util.recorder import FORMAT_VERSION, Marker, RankRecord
@@ -46,6 +48,7 @@ class Launch:
         unended: The ranks that have left a marker, and so no record of their end.
         size: The number of its ranks, with those that have left no file.
         last_write: The wall clock of its latest record, or 0.
+        is_living_script: Whether it is one process that still runs on this host, such as the caller of the command.
     """
 
     def __init__(self, first: Marker) -> None:
@@ -54,6 +57,7 @@ class Launch:
         self.size = first.size
         self.began = first.began
         self.last_write = 0
+        self.is_living_script = False
         self._id = first.launch
         self._first_end = math.inf
         self._first_ends: dict[str, int] = {}  # by host
@@ -96,7 +100,17 @@ def launches_in(folder: Path, warn: Callable[[str], object]) -> list[Launch]:
     for marker in sorted(markers, key=lambda marker: -marker.began):
         launch = launch_of.get(marker) or _join(launches, marker)
         launch.unended.add(marker.rank)
+        launch.is_living_script = marker.size == 1 and _is_alive(marker, folder)
     return sorted(launches, key=lambda launch: launch.began)
+
+
+def _is_alive(marker: Marker, folder: Path) -> bool:
+    try:
+        process = psutil.Process(int((folder / marker.name).read_text()))
+        is_same = process.create_time() < marker.began / 1e9 + 2  # IDs are reused, and the time of boot is rounded
+        return is_same and marker.host == os.uname().nodename and process.status() != psutil.STATUS_ZOMBIE
+    except (OSError, ValueError, OverflowError, psutil.Error):
+        return False
 
 
 def _join(launches: list[Launch], process: Marker) -> Launch:

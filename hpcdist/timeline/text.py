@@ -12,7 +12,7 @@ from hpcdist.util.recorder import SAME_CALL
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import abridged, format_bytes, plural
 
-SHOWN_COLLECTIVES = 4
+SHOWN_SIZES = 4  # of each collective and algorithm
 SHOWN_HOSTS = 8
 SHOWN_LINKS = 8
 
@@ -32,8 +32,9 @@ def in_words(summary: dict[str, Any]) -> Iterator[str]:
             yield f"Ranks that were in no collective: {abridged(outside)}"
     if summary["collectives"]:
         yield "Collectives, timed from the last rank's arrival:"
-    for row in summary["collectives"][:SHOWN_COLLECTIVES]:
-        yield f"  {_call_in_words(row, len(ranks))}"
+    for number, row in enumerate(summary["collectives"]):
+        if sum(other["name"] == row["name"] for other in summary["collectives"][:number]) < SHOWN_SIZES:
+            yield f"  {_call_in_words(row, len(ranks))}"
     yield from _bytes_in_words(summary)
 
 

@@ -125,6 +125,11 @@ class Ring:
         _EVENT.pack_into(self.words, offset, start or time.monotonic_ns(), 0, call, nbytes, note)
         return number
 
+    def restore(self, words: array[int]) -> None:
+        """Return to an earlier copy of `words`, at the address that the C code knows."""
+        memoryview(self.words)[:] = memoryview(words)
+        self._numbers = itertools.count(words[0] + 1)
+
     def amend(self, number: int, note: int, nbytes: int) -> None:
         """Replace the note and the bytes of an event, unless it has been overwritten."""
         if self.words[0] - number < self._capacity:
@@ -253,7 +258,7 @@ class RankRecord(NamedTuple):
 
 
 class Marker(NamedTuple):
-    """An empty file that exists from a rank's first use of hpcdist until it has written its record at its end.
+    """A file that exists from a rank's first use of hpcdist until it has written its record at its end.
 
     The name holds the fields, so that a kill or a full disk cannot leave half of them.
 
@@ -363,6 +368,16 @@ class Recorder:
         finally:
             self.spans.end(event)
 
+    @contextmanager
+    def as_one_span(self, name: str) -> Iterator[None]:
+        """Record the block as a span, and drop the events within it, unless it fails or hangs."""
+        with self.span(name):
+            rings = (self.spans, self.details, *self.compiled) if self.is_on else ()
+            copies = [ring.words[:] for ring in rings]
+            yield
+            for ring, words in zip(rings, copies, strict=True):
+                ring.restore(words)
+
     def spanning(self, name: str, kind: Kind = Kind.WORK) -> Callable[[F], F]:
         """Return a decorator that records each call. While recording is off, it returns the function itself."""
 
@@ -438,6 +453,8 @@ class Recorder:
             if self._marker and self._marker != path:
                 self._marker.unlink(missing_ok=True)
             self._marker = path
+            if self.size == 1:
+                path.write_text(str(os.getpid()))  # a script may be waiting for `hpcdist timeline`
 
     def _write_and_terminate(self, number: int, frame: object) -> None:
         if signal.getsignal(number) == self._write_and_terminate:  # else the program's own handler has called this

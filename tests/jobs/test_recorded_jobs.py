@@ -2,12 +2,14 @@
 
 import re
 import sys
+from pathlib import Path
 
 import pytest
 from support.commands import run_in
 from support.timelines import load
 
 from hpcdist.timeline.summary import summarize
+from hpcdist.timeline.text import in_words
 
 PROGRAM = """
 import os, signal, time
@@ -71,3 +73,34 @@ def test_an_earlier_launch_does_not_stand_in_for_a_killed_one(tmp_path):
     with pytest.raises(ValueError, match=r"newest launch .*\(1 rank, .* has left no record"):
         load(tmp_path / "record")
     assert [*load(tmp_path / "record" / "rank-0.npz").records] == [0, 1]
+
+
+FUNCTION = """
+def allreduce(comm, buffer):
+    other = buffer.copy()
+    comm.Sendrecv(buffer, 1 - comm.rank, recvbuf=other, source=1 - comm.rank)
+    buffer += other
+"""
+
+
+def test_a_recorded_sweep_has_only_its_measured_calls_and_escapes_their_names(tmp_path):
+    (tmp_path / "a\a.py").write_text(FUNCTION)
+    names = "ring", "explicit:ring", "explicit:a\a.py:allreduce"
+    hpcdist = sys.executable, "-m", "hpcdist"
+    options = f"sweep --algorithms {','.join(names)} -b 1K -e 2K --samples 1 --iterations 1 --warmup 1".split()
+    code, output = run_in(tmp_path, *hpcdist, "run", "-n", "2", "--", *hpcdist, *options, HPCDIST_TIMELINE="record")
+    assert (code, "\a" in output) == (0, False), output
+    summary = summarize(load(tmp_path / "record"))
+    assert {(row["name"], row["nbytes"], row["has_details"]) for row in summary["collectives"]} == {
+        (f"allreduce by {name}", nbytes, True) for name in names for nbytes in (1024, 2048)
+    }
+    assert sum(line.startswith("  allreduce by") for line in in_words(summary)) == 6
+
+
+def test_a_script_that_has_used_hpcdist_can_call_the_command(tmp_path):
+    job(tmp_path, "pass", HPCDIST_TIMELINE="record")
+    script = PROGRAM.replace('"checkpoints"', '"others"').format("pass")
+    script += "from support.timelines import load\nassert len(load(Path('record')).records) == 2"
+    preamble = f"import sys\nfrom pathlib import Path\nsys.path.append({str(Path(__file__).parents[1])!r})"
+    code, output = run_in(tmp_path, sys.executable, "-c", preamble + script, HPCDIST_TIMELINE="record")
+    assert code == 0, output

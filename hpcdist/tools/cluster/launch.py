@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ import click
 from hpcdist.launch.launcher import SURVIVE, Launcher, environment, find
 from hpcdist.tools.cluster import hosts, namespaces, plan, slurm
 from hpcdist.tools.cluster.state import Cluster, StateError
+from hpcdist.util import slow_motion
 from hpcdist.util.signals import handled
 
 # Open MPI MCA parameters: shared memory within a host, TCP between hosts.
@@ -109,7 +111,7 @@ def _start_on_head(cluster: Cluster, argv: Sequence[str]) -> subprocess.Popen:
 
     The child joins the head node's namespaces except for the PID namespace, and is killed when this process exits.
     """
-    variables = environment(os.environ, ALLOW_ROOT, sys.stderr.isatty())
+    variables = environment(os.environ, ALLOW_ROOT, sys.stderr.isatty()) | _slow_motion(cluster)
     return subprocess.Popen(
         [*on_head(cluster, os.getcwd()), "setpriv", "--pdeathsig", "KILL", "--", *argv], env=variables
     )
@@ -154,7 +156,12 @@ def command_environment(cluster: Cluster) -> dict[str, str]:
     }
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
     where = {"SLURM_CONF": str(slurm.configuration(cluster))} if cluster.slurm else {}
-    return {**open_mpi, **os.environ, "PATH": path, **where}
+    return {**open_mpi, **os.environ, "PATH": path, **where, **_slow_motion(cluster)}
+
+
+def _slow_motion(cluster: Cluster) -> dict[str, str]:
+    links = {"link_latency_us": round(1e6 * cluster.network.latency, 6), "slowdown": cluster.network.slowdown}
+    return {slow_motion.VARIABLE: json.dumps(links)} if cluster.network.latency else {}
 
 
 def _wait(job: subprocess.Popen) -> int:

@@ -11,6 +11,7 @@ from statistics import fmean, median
 from typing import Any
 
 from hpcdist.errors import SettingError
+from hpcdist.sweep import kinds
 from hpcdist.sweep.record import (
     FASTEST,
     SLOWER,
@@ -38,7 +39,7 @@ VERSION = 1  # of `RAW`
 COLUMNS = (
     *("ranks", "nodes", "algorithm", "step_s", "step_s_low", "step_s_high", "samples_per_s", "efficiency"),
     *("over_fastest", "verdict", "rounds", "batch_per_rank", "runs", "settings"),
-    *("step_s_median", "steps", "loading_s", "path", "overlap"),
+    *("step_s_median", "steps", "loading_s", "path", "overlap", "kind", "slowdown"),
 )
 EFFICIENCY = "Efficiency is against one rank, which was timed in other rounds"
 OVERLAP = {True: "yes", False: "no", None: ""}
@@ -153,26 +154,29 @@ class StudyResults:
         """Whether anything has been measured on several ranks."""
         return any(point.ranks > 1 for point in self._measured)
 
-    def _ranking(self, ranks: int) -> list[Point]:
-        return sorted(
-            (point for point in self._measured if point.ranks == ranks), key=lambda point: point.spread.median
-        )
+    def _rankings(self, ranks: int) -> dict[str, list[Point]]:
+        """Return the rivals of each kind on `ranks` ranks, the fastest first."""
+        points = [point for point in self._measured if point.ranks == ranks]
+        return kinds.by_kind(sorted(points, key=lambda point: point.spread.median))
 
-    def _verdicts(self, ranks: int) -> dict[str, str]:
-        """Return the verdict on each algorithm on `ranks` ranks, the fastest first."""
-        ranking = self._ranking(ranks)
+    def _rivals(self, point: Point) -> list[Point]:
+        """Return the ranking that judges `point`. For a library, that is the first."""
+        return next(ranking for ranking in self._rankings(point.ranks).values() if point in ranking)
+
+    @staticmethod
+    def _verdicts(ranking: list[Point]) -> dict[str, str]:
+        """Return the verdict on each algorithm of a `ranking`."""
         names = [point.algorithm for point in ranking]
-        if ranks == 1 or len(ranking) < 2 or len(ranking[0].turns) < LEAST_SAMPLES:
+        if len(ranking) < 2 or ranking[0].ranks == 1 or len(ranking[0].turns) < LEAST_SAMPLES:
             return dict.fromkeys(names, UNDECIDED)
         return dict(zip(names, verdicts(ranking), strict=True))
 
     def _rows(self, ranks: int) -> dict[str, dict[str, Any]]:
         """Return the table's rows for `ranks` ranks by algorithm, in the user's order."""
-        points = [point for point in self._measured if point.ranks == ranks]
-        judged = self._verdicts(ranks)
-        return {point.algorithm: self._row(point, points, judged[point.algorithm]) for point in points}
+        return {point.algorithm: self._row(point) for point in self._measured if point.ranks == ranks}
 
-    def _row(self, point: Point, rivals: list[Point], verdict: str) -> dict[str, Any]:
+    def _row(self, point: Point) -> dict[str, Any]:
+        rivals = self._rivals(point)
         step = point.spread
         steps = [seconds for turn in point.turns for seconds in turn.seconds]
         return {
@@ -184,8 +188,8 @@ class StudyResults:
             "step_s_high": step.high,
             "samples_per_s": point.ranks * self.batch / step.median,
             "efficiency": self.points[0].spread.median / step.median,
-            "over_fastest": step.median / min(rival.spread.median for rival in rivals),
-            "verdict": verdict,
+            "over_fastest": step.median / rivals[0].spread.median,
+            "verdict": self._verdicts(rivals)[point.algorithm],
             "rounds": step.count,
             "batch_per_rank": self.batch,
             "runs": point.runs,
@@ -195,6 +199,8 @@ class StudyResults:
             "loading_s": point.loading,
             "path": point.path,
             "overlap": OVERLAP[point.overlaps],
+            "kind": kinds.kind_of(point.algorithm),
+            "slowdown": self.header.get("machine", {}).get("slowdown", 1.0) if point.nodes > 1 else 1.0,
         }
 
     @property
@@ -216,22 +222,27 @@ class StudyResults:
         atomic_files.write_text(self.folder / RAW, typed_json.text(raw))
 
     def verdict(self, ranks: int) -> str:
-        """Return a line that names the fastest algorithm on `ranks` ranks, or those that none beats."""
-        ranking = self._ranking(ranks)
+        """Return a line that names the fastest algorithm of each kind on `ranks` ranks, or those that none beats."""
+        outcomes = {kind: self._outcome(ranking) for kind, ranking in self._rankings(ranks).items()}
+        if ranks == 1 or kinds.PLAIN not in outcomes:
+            return f"{plural(ranks, 'rank')}: {next(iter(outcomes.values()))}"
+        return f"{ranks} ranks: {'; '.join(f'{kinds.WHERE[kind]}, {text}' for kind, text in outcomes.items())}"
+
+    def _outcome(self, ranking: list[Point]) -> str:
         if not ranking or len(ranking[0].turns) < LEAST_SAMPLES:
-            return f"{plural(ranks, 'rank')}: no result"
+            return "no result"
         step = f"{digits(1e3 * ranking[0].spread.median)} ms per step"
-        if ranks == 1:
-            return f"1 rank: {step}"
-        names = ", ".join(name for name, verdict in self._verdicts(ranks).items() if verdict != SLOWER)
+        if ranking[0].ranks == 1:
+            return step
+        names = ", ".join(name for name, verdict in self._verdicts(ranking).items() if verdict != SLOWER)
         if len(ranking) == 1:
-            return f"{ranks} ranks: only {names} was measured, with {step}"
+            return f"only {names} was measured, with {step}"
         lines = {
             FASTEST: f"{names} is the fastest, with {step}",
             TIE: f"{names} tie, with {step}",
             UNDECIDED: f"undecided between {names}, from {step}; more --rounds may decide",
         }
-        return f"{ranks} ranks: {lines[outcome(ranking)]}"
+        return lines[outcome(ranking)]
 
     @property
     def _baseline(self) -> str:
@@ -261,6 +272,7 @@ class StudyResults:
             "over the fastest",
             width=width,
         )
+        names = [point.algorithm for point in self._measured]
         rows = {ranks: self._rows(ranks) for ranks in self._nodes}
         for point in sorted(self.points, key=lambda point: point.ranks):
             if not point.turns:
@@ -272,6 +284,8 @@ class StudyResults:
                     *(digits(1e3 * row[name]) for name in ("step_s", "step_s_low", "step_s_high"))
                 )
                 result = f"{row['over_fastest']:.2f} {row['verdict']}" if point.ranks > 1 else ""
+                if point.ranks > 1 and (mark := kinds.mark(point.algorithm, names)):
+                    result = (result if len(self._rivals(point)) > 1 else "no rival") + mark
                 if point.overlaps is False:
                     result += ", no overlap"
                 if point.algorithm == "auto" and point.runs:
@@ -281,6 +295,8 @@ class StudyResults:
                 yield ROW.format(point.ranks, point.nodes, name, step, *rates, result, width=width).rstrip()
         yield "Times are means, stalls included. A tie is within 5 %; a larger lead within the spread is undecided."
         yield f"{EFFICIENCY}."
+        if why := kinds.explanation(names):
+            yield why
         if any(point.runs == "mpi" for point in self._measured):
             yield f"{self._baseline}; another of its algorithms may be faster."
         if any(point.overlaps is False for point in self._measured):
@@ -301,32 +317,34 @@ class StudyResults:
         """Write the figure: throughput and efficiency over ranks, with a ring around each clear winner."""
         if not self._measured:
             return
-        from hpcdist.sweep.figure import RING, logarithmic  # only rank 0 needs Matplotlib
+        from hpcdist.sweep.figure import RING, logarithmic, over_counts  # only rank 0 needs Matplotlib
         from hpcdist.sweep.styles import styles_of
         from hpcdist.util import charts
 
-        ((throughput, efficiency),) = charts.panels(2, (4.4, 3.6), (2.4, 1.0))
+        title = "\n".join(textwrap.fill(line, TITLE_WIDTH) for line in self._title_lines())
+        ((throughput, efficiency),) = charts.panels(2, (4.4, 3.6), (2.4, 0.4 * title.count("\n")))
         alone = self.points[0].spread.median
         curves = grouped(self._measured, lambda point: point.algorithm)
         styles = styles_of(curves)
-        for name, label in short_names(curves).items():
+        counts = sorted({point.ranks for point in self.points})
+        for name, short in short_names(curves).items():
             points = curves[name]
+            label = short + kinds.mark(name, curves)
             if any(point.skipped for point in self.points if point.algorithm == name):
                 label += " (partly skipped)"
             if {point.overlaps for point in points} - {None} == {False}:
                 label += " (no overlap)"
-            counts = [point.ranks for point in points]
-            rates = [point.spread.rate(point.ranks * self.batch) for point in points]
-            charts.with_band(throughput, counts, rates, label=label, **styles[name])
-            charts.with_band(efficiency, counts, [point.spread.rate(100 * alone) for point in points], **styles[name])
+            rates = {point.ranks: point.spread.rate(point.ranks * self.batch) for point in points}
+            over_counts(throughput, counts, rates, label=label, **styles[name])
+            shares = {point.ranks: point.spread.rate(100 * alone) for point in points}
+            over_counts(efficiency, counts, shares, **styles[name])
         nodes = self._nodes
         if serial := [point for point in self._measured if point.overlaps is False]:
             values = [100 * alone / point.spread.median for point in serial]
             efficiency.plot([point.ranks for point in serial], values, **NO_OVERLAP)
-        for ranks in nodes:
-            if FASTEST in self._verdicts(ranks).values():
-                best = 100 * alone / self._ranking(ranks)[0].spread.median
-                efficiency.plot(ranks, best, **RING | {"label": "clearly fastest"})
+        for ranking in (ranking for ranks in nodes for ranking in self._rankings(ranks).values()):
+            if FASTEST in self._verdicts(ranking).values():
+                efficiency.plot(ranking[0].ranks, 100 * alone / ranking[0].spread.median, **RING)
         if max(nodes) > charts.MOST_LINEAR:
             logarithmic(throughput, "throughput [samples/s]")
         else:
@@ -337,7 +355,6 @@ class StudyResults:
         is_virtual = self.header["machine"]["network"]["virtual"]
         for axes in (throughput, efficiency):
             charts.over_ranks(axes, nodes, "virtual hosts" if is_virtual else "nodes")
-        title = "\n".join(textwrap.fill(line, TITLE_WIDTH) for line in self._title_lines())
         figure = charts.finish(throughput.figure, title)
         charts.save(figure, [self.folder / name for name in FIGURES], bbox_inches="tight")
 
@@ -350,5 +367,7 @@ class StudyResults:
             software.append(f"paths: {'; '.join(paths)}")
         yield ", ".join(software)
         yield f"Bands show 90 % confidence intervals. {EFFICIENCY}"
+        if len(kinds.by_kind(self._measured)) > 1:
+            yield kinds.CAPTION
         for note in self._notes():
             yield f"Note: {note}"

@@ -55,7 +55,8 @@ def test_the_summary_has_every_named_algorithm():
     rows = [record("ring"), record("tree", us=102), record("explicit:ring", us=300), record("direct", wrong=1)]
     text = summary(rows, ["ring", "tree", "explicit:ring", "direct", "shared"])
     assert "1 MiB tie " in text
-    assert "ring =1.00, tree =1.02, explicit:ring x3.00, direct WRONG, shared skipped" in text
+    assert "ring =1.00, tree =1.02, direct WRONG, shared skipped" in text
+    assert "1 MiB explicit:ring 64KiB 300 " in text
 
 
 def test_a_large_lead_within_the_spread_is_undecided():

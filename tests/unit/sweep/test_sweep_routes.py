@@ -37,7 +37,7 @@ def looks(drawn):
     colours = {}
     for axes in drawn.axes:
         for line in axes.get_lines():
-            colours.setdefault(line.get_label().split(",")[0], set()).add(line.get_color())
+            colours.setdefault(line.get_label().split(" (")[0], set()).add(line.get_color())
     return colours
 
 
@@ -78,7 +78,7 @@ def test_each_path_has_a_row_with_all_baselines_and_the_title_names_gpus_and_pat
 
 def test_a_wrong_result_is_marked_in_the_legend():
     drawn = figure.busbw([record("ring", 8), record(OWN[1], 8, wrong=3)])
-    assert f"{OWN[1]} (WRONG)" in [text.get_text() for text in drawn.legends[0].get_texts()]
+    assert f"{OWN[1]} (plain) (WRONG)" in [text.get_text() for text in drawn.legends[0].get_texts()]
 
 
 def test_the_scaling_figure_shows_the_default_path_alone(tmp_path):
@@ -92,10 +92,10 @@ def test_a_table_follows_the_default_path_and_has_no_explicit_code():
 
 
 def test_the_summary_has_both_baselines_on_every_path():
-    text = "\n".join(report.fastest_summary(results()))
-    assert text.count("time / NCCL") == 3
-    assert text.count("the library itself copies through the host") == 2
-    assert "explicit:mine.py:allreduce =1.00" in text
+    engine, plain = "\n".join(report.fastest_summary(results())).split("in plain messages")
+    assert (engine.count("time / NCCL"), plain.count("time / NCCL")) == (3, 1)
+    assert engine.count("the library itself copies through the host") == 2
+    assert "explicit:mine.py:allreduce =1.00" in plain
 
 
 def test_a_sweep_of_an_earlier_release_compares_with_the_same_sweep_today():

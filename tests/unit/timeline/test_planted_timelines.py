@@ -1,6 +1,7 @@
 """`hpcdist timeline` on generated records of a ring, whose truth is known."""
 
 import json
+import os
 from itertools import count, groupby, pairwise
 
 import numpy as np
@@ -17,6 +18,7 @@ from hpcdist.util.recorder import (
     FORMAT_VERSION,
     INPUT_KERNELS,
     LOADING,
+    MOST_SPANS,
     SAVING,
     SETTING_UP,
     Kind,
@@ -376,6 +378,32 @@ def test_a_job_that_began_beside_the_recorded_one_only_gives_a_warning(tmp_path)
     (tmp_path / Marker(0, 2, 10**18 + 10**7, launch_digest("b"), "n.x").name).touch()
     assert "has left no record" in cli_output(command.timeline, tmp_path)
     assert json.loads((tmp_path / "summary.json").read_text())["launch"]["is_newest"] is False
+
+
+@pytest.mark.parametrize(
+    ("launches", "host", "is_old", "code"),
+    [("rr", None, False, 0), ("rr mm", None, False, 2), ("rr", "n.x", False, 2), ("rr", None, True, 2)],
+)
+def test_a_living_script_is_no_rerun_and_hides_none(tmp_path, monkeypatch, launches, host, is_old, code):
+    monkeypatch.setattr(command, "draw", lambda *_: None)
+    leave(tmp_path, launches, "ab")
+    began = (11 if is_old else 40) * 10**17  # an old marker's process ID has been reused by this process
+    marker = Marker(0, 1, began, launch_digest("script"), host or os.uname().nodename)
+    (tmp_path / marker.name).write_text(str(os.getpid()))
+    assert ("has left no record" in cli_output(command.timeline, tmp_path, code=code)) == bool(code)
+
+
+def test_a_block_as_one_span_drops_only_its_own_events():
+    recorder = Recorder()
+    recorder.folder = None
+    recorder.is_on = True
+    with recorder.span("before"), recorder.as_one_span("block"):
+        for _ in range(MOST_SPANS + 1):
+            recorder.begin_span("within", Kind.WORK)
+    with recorder.span("after"):
+        record = recorder.record()
+    assert [record.names[note >> 32] for note in record.events[:, 4]] == ["before", "block", "after"]
+    assert ((record.events[:, 1] > 0).tolist(), record.spans_since) == ([True, True, False], 0)
 
 
 def test_a_marker_follows_the_rank_and_lasts_until_the_last_write(tmp_path):

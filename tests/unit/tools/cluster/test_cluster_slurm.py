@@ -1,6 +1,7 @@
 import os
 import re
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from hpcdist.tools.cluster.command import cluster as command
 from hpcdist.tools.cluster.namespaces import NamespaceError, Process
 from hpcdist.tools.cluster.plan import NodeResources
 from hpcdist.tools.cluster.state import Cluster
+from hpcdist.util import slow_motion
 
 NETWORK = plan.network(3, 10**9, racks=2, rack_rate=10**8)
 FOLDER = Path("/run/hpcdist/toy")
@@ -90,6 +92,14 @@ def test_command_environment_selects_this_installation_and_the_cluster_slurm(mon
     found = launch.command_environment(example(NodeResources()))
     assert found["SLURM_CONF"] == f"{tmp_path}/toy/slurm/slurm.conf"
     assert found["PATH"] == f"{Path(sys.executable).parent}:/opt/bin"
+
+
+def test_a_job_between_hosts_learns_the_latency_and_the_slowdown(monkeypatch, tmp_path):
+    monkeypatch.setattr(state, "root", lambda: tmp_path)
+    assert slow_motion.VARIABLE not in launch.command_environment(example(None))
+    slow = replace(example(None), network=plan.with_latency(plan.network(3, 10**9), 40e-6, 50))
+    monkeypatch.setenv(slow_motion.VARIABLE, launch.command_environment(slow)[slow_motion.VARIABLE])
+    assert (slow_motion.of_links(1), slow_motion.of_links(2)) == ({}, {"link_latency_us": 40, "slowdown": 50})
 
 
 def test_open_mpi_defaults_do_not_override_user_settings(monkeypatch, tmp_path):
