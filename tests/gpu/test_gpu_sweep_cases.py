@@ -15,7 +15,6 @@ from support.sweep_ranks import folder
 import hpcdist
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
 from hpcdist.collectives import nccl
-from hpcdist.collectives.tuning.levels import nominal_model
 from hpcdist.sweep import tune
 from hpcdist.sweep.collectives import COLLECTIVES, NCCL_CALLS, WITH_PHASES
 from hpcdist.sweep.run import Sweep
@@ -110,6 +109,6 @@ def test_tuning_knows_what_auto_takes(comm, monkeypatch, collective, per_node):
     nodes = -(-SIZE // per_node)
     for nbytes in (64 * SIZE, SIZE << 16):
         with hpcdist.plan(comm, gpus.GPU.empty(nbytes // 4, np.float32), collective=collective) as plan:
-            links = nominal_model(transport_of(comm).nics, transport_of(comm).link_rate)
+            links = tune.Links(transport_of(comm).nics, transport_of(comm).link_rate)
             usual = tune.usual_algorithm(collective, SIZE, nodes, nbytes, plan.path, links)
             assert plan.algorithm.split(":")[0] == usual
