@@ -134,7 +134,7 @@ def check(name: str) -> str:
 def check_for_training(name: str) -> str:
     """Like `check`, but also accept the names that have no schedule: "auto", the libraries and explicit code."""
     family = _table.family_of(name)
-    if family is _table.EXPLICIT_CODE:
+    if family is _table.EXPLICIT_CODE or family is _table.COMPILED_CODE:
         return _custom.check_explicit(name)
     return name if name in _table.FAMILIES and family.build is None else check(name)
 

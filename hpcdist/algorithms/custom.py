@@ -30,9 +30,14 @@ ScheduleFactory = Callable[..., Schedule]
 F = TypeVar("F", bound=Callable[..., Any])  # a `ScheduleFactory`, or a function of (comm, buffer)
 FILE = ".py:"  # separator in FILE.py:FUNCTION
 EXPLICIT = "explicit:"  # precedes code that calls MPI itself: that of `hpcdist.explicit`, or a user's FILE.py:FUNCTION
+COMPILED = "compiled:"  # precedes such code, if its steps are to run on the engine
 MAIN = ("ring", "halving_doubling", "binary_blocks")
 EXPLICIT_MAIN = tuple(EXPLICIT + name for name in MAIN)
-ONLY_WHERE = "runs only in hpcdist sweep, hpcdist train and DistributedOptimizer; elsewhere, call the function itself"
+ONLY_WHERE = (
+    "runs only in hpcdist sweep, hpcdist train and DistributedOptimizer; elsewhere, call the function itself, or give "
+    "compiled: in place of explicit: to hpcdist.plan or hpcdist simulate"
+)
+ONLY_PLANS = "is compiled for one length, so use it in hpcdist.plan, a sweep or training"
 ALLOW_CODE = "HPCDIST_ALLOW_CODE"  # comma-separated FILE.py:FUNCTION names that selection tables may use
 KEPT = 256  # maximum number of cached schedules
 SUPPORTS = "hpcdist_supports"  # the attribute in which `supports` stores a function's rank counts
@@ -119,12 +124,27 @@ def source_of(name: str, size: int) -> Source:
 
 def is_custom(name: str) -> bool:
     """Return whether `name` refers to a user-defined algorithm."""
-    return name in _registered or FILE in name or "@" in name
+    return not is_compiled(name) and (name in _registered or FILE in name or "@" in name)
 
 
 def is_explicit(name: object) -> bool:
     """Return whether the algorithm `name` is code that calls MPI itself, and not a schedule."""
     return isinstance(name, str) and name.startswith(EXPLICIT)
+
+
+def is_compiled(name: object) -> bool:
+    """Return whether the algorithm `name` is the schedule that is compiled from explicit code."""
+    return isinstance(name, str) and name.startswith(COMPILED)
+
+
+def is_code(name: object) -> bool:
+    """Return whether the algorithm `name` is explicit or compiled code."""
+    return is_explicit(name) or is_compiled(name)
+
+
+def as_explicit(name: str) -> str:
+    """Return the name of the explicit code that `name` compiles, and any other name as it is."""
+    return EXPLICIT + name.removeprefix(COMPILED) if is_compiled(name) else name
 
 
 def is_own_function(name: str) -> bool:
@@ -133,9 +153,10 @@ def is_own_function(name: str) -> bool:
 
 
 def check_explicit(name: str) -> str:
-    """Return the name of explicit code, or raise `ValueError` if it is malformed. No file is opened."""
-    if not (name in EXPLICIT_MAIN or names_code(name)):
-        choices = f"{', '.join(EXPLICIT_MAIN)}, {EXPLICIT}FILE.py:FUNCTION"
+    """Return the name of explicit or compiled code, or raise `ValueError` if it is malformed. No file is opened."""
+    prefix = COMPILED if is_compiled(name) else EXPLICIT
+    if not (name.removeprefix(prefix) in MAIN or names_code(name)):
+        choices = ", ".join(prefix + each for each in (*MAIN, "FILE.py:FUNCTION"))
         raise ValueError(f"unknown algorithm {name!r}; choose from {choices}.")
     return name
 

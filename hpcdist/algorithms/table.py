@@ -209,14 +209,16 @@ def serving(use: Use) -> tuple[str, ...]:
 def canonical_name(name: str) -> str:
     """Return the name of a built-in algorithm with underscores in place of hyphens, and any other name as it is."""
     underscored = name.replace("-", "_")
-    return underscored if is_built_in(underscored.removeprefix(custom.EXPLICIT)) else name
+    return underscored if is_built_in(underscored.removeprefix(custom.EXPLICIT).removeprefix(custom.COMPILED)) else name
 
 
 def family_of(name: object) -> Family:
-    """Return the family of an algorithm: a built-in one, `EXPLICIT_CODE` or `OTHER`. All processes get the same."""
+    """Return the family of an algorithm: a built-in one, one for code, or `OTHER`. All processes get the same."""
     text = name if isinstance(name, str) else ""
     if custom.is_explicit(text):
         return EXPLICIT_CODE
+    if custom.is_compiled(text):
+        return COMPILED_CODE
     return OTHER if custom.FILE in text or "@" in text else FAMILIES.get(text.partition(":")[0], OTHER)
 
 
@@ -235,6 +237,8 @@ def parse(name: str) -> Algorithm:
     family = family_of(name)
     if family is EXPLICIT_CODE:
         raise ValueError(f"{name} {custom.ONLY_WHERE}")
+    if family is COMPILED_CODE:
+        raise ValueError(f"{name} {custom.ONLY_PLANS}")
     _, colon, text = name.partition(":")
     if family is OTHER or (colon and not family.read):
         offered = ", ".join(each.name for each in FAMILIES.values() if Trait.INTERNAL not in each.traits)
@@ -514,4 +518,5 @@ EXPLICIT_CODE = Family(  # its name keeps the colon, because programs may regist
     exceptions={use: _SENDS_BY_ITSELF for use in Use if use is not Use.EXPERTS},
     against_reduction=uses.unless_sum,
 )
+COMPILED_CODE = Family(custom.COMPILED, exceptions={Use.REPLICATION: "it is compiled only for plans"})
 OTHER = Family("")  # of a user's schedule, or of a name that means nothing

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -25,7 +26,9 @@ from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
+from hpcdist.functions.simulated.cases import even_length
 from hpcdist.functions.simulated.process import schedule_of, verify_function
+from hpcdist.schedule.grid import grid
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
@@ -41,7 +44,7 @@ from hpcdist.util.text_files import printable
 
 WIDEST_GRID = 24  # the table of received chunks is printed only up to this number of ranks
 MOST_RANKS = 2**17  # largest number of ranks to verify; beyond any real MPI all-reduce
-SHOWN_NBYTES = 1 << 12  # the buffer on which `show` calls explicit code
+SHOWN_LENGTH = 1 << 10  # of the buffer on which `show` calls explicit code
 FIGURES = (".png", ".svg", ".pdf")
 
 
@@ -81,10 +84,16 @@ def _builder(name: str, nodes: tuple[int, ...] | None) -> limits.Builder:
     return lambda size: _make(name, size, nodes and nodes[:size])
 
 
-def _recovered(name: str, size: int, nodes: tuple[int, ...] | None, nbytes: int) -> tuple[Schedule, str]:
-    """Return the schedule of explicit code, and a remark on where it comes from."""
-    schedule, length = schedule_of(name, nodes or range(size), nbytes)
-    return schedule, f"the messages of {name} are those that it sends for {format_bytes(4 * length)} of float32"
+def _recovered(name: str, size: int, nodes: tuple[int, ...] | None, length: int) -> tuple[Schedule, Schedule, str]:
+    """Return the steps of explicit or compiled code, its messages for the cost model, and a remark on their origin."""
+    recovered = schedule_of(name, nodes or range(size), length)
+    nbytes = 4 * int(recovered.starts[-1])
+    remark = f"the messages of {name} are those that it sends for {format_bytes(nbytes)} of float32"
+    if cost.count(recovered.schedule).messages.sum() > cost.count(recovered.messages).messages.sum():
+        remark += (
+            "; the engine sends each slice by itself" if custom.is_compiled(name) else "; some have several slices"
+        )
+    return recovered.schedule, recovered.to_scale() if custom.is_compiled(name) else recovered.messages, remark
 
 
 def _verify(name: str, schedule: Schedule) -> None:
@@ -137,22 +146,27 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
     ALGORITHM is a name such as ring or hierarchical:tree+ring, a phase such as ring:scatter_reduce, or FILE.py:FUNCTION
     for a function that takes the number of ranks and returns a Schedule. If that schedule is wrong, the faulty step is
     marked and the exit code is 1. For mpi4py code, give explicit:FILE.py:FUNCTION, or a name such as explicit:ring.
+    With compiled: in place of explicit:, these are the steps that a plan runs.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
-    if custom.is_explicit(algorithm):
-        schedule, remark = _recovered(algorithm, ranks, nodes, SHOWN_NBYTES)
-        click.echo(schedule.text())
-        _show_traffic(schedule, nodes, figure)
+    if custom.is_code(algorithm):
+        schedule, messages, remark = _recovered(algorithm, ranks, nodes, even_length(ranks, SHOWN_LENGTH))
+        click.echo(_text_of(schedule))
+        _show_traffic(schedule, messages, nodes, figure)
         click.echo(printable(remark))
         return
     limits.check_show(_builder(algorithm, nodes), ranks)
     schedule = _make(algorithm, ranks, nodes)
     fault = _fault_of(algorithm, schedule, nodes) if custom.is_custom(algorithm) else None
-    click.echo(schedule.text(fault.step if fault else None))
+    click.echo(_text_of(schedule, fault.step if fault else None))
     if fault is None or _is_well_formed(schedule):
-        _show_traffic(schedule, nodes, figure)
+        _show_traffic(schedule, schedule, nodes, figure)
     if fault:
         raise ScheduleError(f"the schedule is wrong: {str(fault).splitlines()[0]}")
+
+
+def _text_of(schedule: Schedule, guilty: int | None = None) -> str:
+    return replace(schedule, name=printable(schedule.name)).text(guilty)
 
 
 def _fault_of(name: str, schedule: Schedule, nodes: tuple[int, ...] | None) -> StepError | None:
@@ -180,13 +194,9 @@ def _is_well_formed(schedule: Schedule) -> bool:
     return True
 
 
-def _show_traffic(schedule: Schedule, nodes: tuple[int, ...] | None, figure: Path | None) -> None:
-    import matplotlib as mpl  # imported late, because it is slow
-
-    from hpcdist.schedule.plot import draw, grid
-
-    counts = cost.count(schedule)
-    most = counts.sent.max() / schedule.chunks
+def _show_traffic(schedule: Schedule, messages: Schedule, nodes: tuple[int, ...] | None, figure: Path | None) -> None:
+    counts = cost.count(messages)
+    most = counts.sent.max() / messages.chunks
     click.echo(f"\n{counts.steps} steps; a rank sends at most {counts.messages.max()} messages and {most:.4g} x nbytes")
     if schedule.size <= WIDEST_GRID:
         click.echo("\nreceived: +c2<0 reduces chunk 2 from rank 0, =c2<0 overwrites it")
@@ -194,9 +204,10 @@ def _show_traffic(schedule: Schedule, nodes: tuple[int, ...] | None, figure: Pat
             click.echo("++ is first added to the value before it")
         click.echo(grid(schedule))
     if figure is not None:
+        from hpcdist.schedule.plot import draw  # Matplotlib is slow to import
+
         try:
-            with mpl.rc_context({"text.parse_math": False}):  # the name may contain $
-                draw(schedule, figure, nodes)
+            draw(schedule, figure, nodes)
         except (OSError, ValueError) as error:
             raise click.ClickException(str(error)) from None
         click.echo(f"\ndrawn to {printable(figure)}")
@@ -227,6 +238,7 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     names = names or (*algorithms.ALLREDUCE, *radix.CANDIDATES, *in_memory, REPRODUCIBLE)
     variants = [f"{REPRODUCIBLE}:{variant}" for variant in VARIANTS]
     names = tuple(each for name in names for each in (variants if name == REPRODUCIBLE else [name]))
+    names = tuple(map(custom.as_explicit, names))
     schedules = [name for name in names if not custom.is_explicit(name)]
     supported = {name: [size for size in asked if custom.is_supported(name, size)] for name in schedules}
     for name, sizes in supported.items():
@@ -371,7 +383,7 @@ def predict(
     nodes = _topology(ranks, ranks_per_node, topology)
     _warn_about_bandwidths(parameters)
     for name in (*names, *(algorithms.ALLREDUCE if explain or not names else ())):
-        if not custom.is_explicit(name):
+        if not custom.is_code(name):
             limits.check_predict(_builder(name, nodes), ranks)
     given = model is not None or any(value is not None for value in parameters.values())
     path = os.environ.get(ENVIRONMENT) if explain and not given else None
@@ -397,17 +409,17 @@ def predict(
             if table.model
             else f"{printable(table.path)} has no cost model; using the defaults"
         )
-    grid = Table("algorithm")
+    times = Table("algorithm")
     for head in ("steps", "messages", "sent [x nbytes]", "time [us]", "busbw [GB/s]"):
-        grid.add_column(head, justify="right")
+        times.add_column(head, justify="right")
     rows, remarks = [], []
     for name in names or algorithms.ALLREDUCE:
         if name == "hierarchical" and nodes is None:
             remarks.append("hierarchical: skipped: it needs --ranks-per-node or --topology")
             continue
         try:
-            if custom.is_explicit(name):
-                schedule, remark = _recovered(name, ranks, nodes, nbytes)
+            if custom.is_code(name):
+                _, schedule, remark = _recovered(name, ranks, nodes, max(1, nbytes // 4))
                 remarks.append(remark)
             else:
                 schedule = algorithms.allreduce(name, ranks, nodes)
@@ -415,13 +427,13 @@ def predict(
             seconds = cost.predict(schedule, nbytes, fitted, nodes, counts)
             rows.append((seconds, name, counts, schedule.chunks))
         except ValueError as error:
-            if names == (name,) and custom.is_explicit(name):
+            if names == (name,) and custom.is_code(name):
                 raise
             remarks += f"{name}: skipped: {printable(error)}".split("\n")
     for seconds, name, counts, chunks in sorted(rows, key=lambda row: row[0]):
         busbw = bandwidths(nbytes, seconds, ranks)[1] if seconds else 0.0
         sent = counts.sent.max() / chunks
-        grid.add_row(
+        times.add_row(
             printable(name),
             f"{counts.steps}",
             f"{counts.messages.max()}",
@@ -430,7 +442,7 @@ def predict(
             digits(busbw),
         )
     width = 90 + max((len(printable(name)) for _, name, _, _ in rows), default=20)  # fits every name
-    Console(width=width, markup=False, emoji=False).print(grid)
+    Console(width=width, markup=False, emoji=False).print(times)
     for line in remarks:
         click.echo(printable(line))
     click.echo(f"{ranks} ranks, {format_bytes(nbytes)}; messages and bytes are the maximum over all ranks")

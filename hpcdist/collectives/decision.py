@@ -11,6 +11,7 @@ from hpcdist.collectives.tuning import levels
 from hpcdist.collectives.tuning.choice import Source
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
+from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate.cost import Model
 
 
@@ -41,6 +42,7 @@ class Decision:
         per_round: As in `Sizes`.
         is_blocking: Whether the plans serve blocking calls on GPUs, whose kernels need not leave room for other work.
         requested_segment_nbytes: The segment size that the caller or a table has named, or None for the default.
+        schedule: That of compiled code, which no name describes.
     """
 
     signature: Signature
@@ -64,6 +66,7 @@ class Decision:
     per_round: int = 0
     is_blocking: bool = False
     requested_segment_nbytes: int | None = None
+    schedule: Schedule | None = None
 
     @property
     def title(self) -> str:

@@ -66,7 +66,7 @@ class HostPlans(PlanExecutor):
         if not self._is_set_up:
             self._set_up(capacity, call.count, data_format)
 
-        arguments = call.run_arguments(capacity // transport.size)
+        arguments = call.run_arguments(capacity // _parts_of(call, transport.size))
         conversions = None
         source = call.source
         target = call.target
@@ -178,7 +178,11 @@ def _count_to_serve(call: ValidCall, decision: Decision) -> int:
         return decision.signature.count
     input_starts, _ = call.starts
     largest_chunk = int(np.diff(input_starts).max())
-    return largest_chunk * len(decision.topology)
+    return largest_chunk * _parts_of(call, len(decision.topology))
+
+
+def _parts_of(call: ValidCall, ranks: int) -> int:
+    return len(call.starts[0]) - 1 if call.starts else ranks
 
 
 def _sent_nbytes(program: TypedProgram, call: ValidCall) -> int:

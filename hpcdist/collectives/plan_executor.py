@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -71,6 +72,8 @@ class PlanExecutor(ABC):
         """Return the call on these host arrays."""
         signature = self.decision.signature
         arguments = Arguments(signature.call, buffer, out, signature.op, AUTO, signature.root)
+        if self.starts and signature.call == "allreduce":  # the chunks of compiled code
+            return replace(validated_for_plan(arguments, self.transport), starts=self.starts)
         if self.starts:
             input_starts, output_starts = self.starts
             arguments = arguments._replace(counts=np.diff(input_starts), out_counts=np.diff(output_starts))

@@ -78,6 +78,8 @@ def conversions_for(call: ValidCall, accumulator: NDArray, size: int) -> Convers
 
 def chosen_schedule(decision: Decision) -> Schedule:
     """Return the schedule that carries out `decision`."""
+    if decision.schedule:
+        return decision.schedule
     if decision.by_levels:
         return decision.by_levels.schedule
     signature = decision.signature

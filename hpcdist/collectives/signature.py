@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist import algorithms
+from hpcdist.algorithms.custom import is_compiled
 from hpcdist.algorithms.shadowed import refusal_of_shadowed
 from hpcdist.algorithms.table import Trait, canonical_name, family_of, has_trait
 from hpcdist.collectives.executor.averaged import accumulator_format
@@ -129,7 +130,9 @@ def problem_of_root(root: Any, size: int) -> str | None:
     return f"root must be a rank in 0..{size - 1}, got {root!r}"
 
 
-def problem_of_options(signature: Signature, transport: Members, may_have_shadow: bool = False) -> str | None:
+def problem_of_options(
+    signature: Signature, transport: Members, may_have_shadow: bool = False, is_plan: bool = False
+) -> str | None:
     """Return an error message if the operator or the algorithm is invalid for this call, otherwise None."""
     op = signature.op
     if op == ARRAY_AS_OPERATOR:
@@ -145,6 +148,8 @@ def problem_of_options(signature: Signature, transport: Members, may_have_shadow
         return f"op='avg' on int32 supports at most {MOST_INT32} ranks, got {transport.size}; use int64"
     if not may_have_shadow and (refusal := refusal_of_shadowed(signature.algorithm)):
         return refusal
+    if is_plan and is_compiled(signature.algorithm) and signature.call == "allreduce":
+        return None  # it is compiled once the ranks have agreed
     return _problem_of_algorithm(signature, transport)
 
 

@@ -38,12 +38,13 @@ def place_of(error: BaseException) -> str:
 def _first_place(lines: Iterable[tuple[FrameType, int]]) -> str:
     for frame, line in lines:
         if is_users_file(file := frame.f_code.co_filename):
-            return f"{_shortened(file)}:{line}"
+            return f"{shortened(file)}:{line}"
     return ""
 
 
 @cache
-def _shortened(file: str) -> str:
+def shortened(file: str) -> str:
+    """Return the path of a file as the user would write it."""
     if file == _EXPLICIT:
         return "hpcdist/explicit.py"
     relative = os.path.relpath(file, GivenPath())

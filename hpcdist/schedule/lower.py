@@ -308,11 +308,12 @@ class _Lowering:
             latest[message.dst_start].append((message, location))
         for terms in sums:
             first, total = terms[0]
-            if len(terms) > 1:
-                terms.sort(key=lambda term: term[0].row.src)
-                operands = [location for _, location in terms]
-                unscaled = [self._is_sent_unscaled(step, message) for message, _ in terms]
+            is_total_unscaled = len(terms) > 1 and self._is_sent_unscaled(step, first)
+            for message, location in terms[1:]:
+                pair = [(total, is_total_unscaled), (location, self._is_sent_unscaled(step, message))]
+                operands, unscaled = zip(*(pair[::-1] if message.row.src < first.row.src else pair), strict=True)
                 self._add_segments(OpKind.REDUCE, step, first, total, operands, first.row.src, unscaled=unscaled)
+                is_total_unscaled = False
             self._consume(step, first, total, is_scaled=len(terms) > 1)
 
     def _consume(self, step: int, message: _Message, operand: Location, is_scaled: bool = False) -> None:

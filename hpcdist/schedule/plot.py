@@ -1,8 +1,8 @@
-"""Show a collective's communication schedule as a text table, or as a figure with one arrow per transfer."""
+"""Draw a collective's communication schedule, with one arrow for each chunk that is sent."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
@@ -14,41 +14,21 @@ from matplotlib.colors import BoundaryNorm
 from matplotlib.figure import Figure
 
 from hpcdist.schedule.ir import Schedule, Transfer
-from hpcdist.util import atomic_files
+from hpcdist.util import atomic_files, charts
 
 MOST_ARROWS = 4000  # larger figures are unreadable
-MOST_LABELS = 100  # arrows are labelled only up to this number of transfers
-MOST_LINES = 4  # a message with more chunks is drawn as one wide arrow
+MOST_LABELS = 100  # arrows are labelled only up to this number of messages
 APART = 0.09  # spacing between the arrows of one message, in ranks
+WIDEST = 0.45  # of all these arrows together
 NEAR = 0.34  # distance of a label from a sender with one message in the step, in ranks
 FAN = 0.3  # label position if the sender has several messages, as a fraction of the arrow
-
-
-def grid(schedule: Schedule) -> str:
-    """Format a schedule as a text table of the chunks that each rank (row) receives in each step (column).
-
-    `+c2<0` means that data from rank 0 is reduced into chunk 2, and `=c2<0` that it overwrites chunk 2.
-    """
-    cells: dict[tuple[int, int], list[str]] = {}
-    for number, step in enumerate(schedule.steps):
-        for row in step.rows():
-            last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
-            sign = "++" if row.paired else "+" if row.reduce else "="
-            cell = f"{sign}c{row.dst_chunk}{last}<{row.src}"
-            cells.setdefault((row.dst, number), []).append(cell)
-    head = ["rank \\ step", *(str(n) for n in range(len(schedule.steps)))]
-    table = [head]
-    for rank in range(schedule.size):
-        table.append([str(rank), *(" ".join(cells.get((rank, n), ["."])) for n in range(len(schedule.steps)))])
-    widths = [max(len(line[column]) for line in table) for column in range(len(head))]
-    return "\n".join("  ".join(c.ljust(w) for c, w in zip(line, widths, strict=True)).rstrip() for line in table)
 
 
 def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> None:
     """Draw a schedule to an image file. Solid arrows reduce, and dashed arrows overwrite.
 
-    Each chunk of a message has its own coloured arrow; a message with many chunks has one wide arrow. In small
-    schedules the arrows are labelled with chunk indices.
+    Each chunk of a message has its own coloured arrow; if those are too many, each transfer has a wide one. In
+    small schedules the arrows are labelled with chunk indices.
 
     Args:
         schedule: The schedule to draw.
@@ -80,14 +60,19 @@ def draw(schedule: Schedule, path: Path, nodes: Sequence[int] | None = None) -> 
     _shade(axes, nodes or ())
     norm = BoundaryNorm([c - 0.5 for c in range(schedule.chunks + 1)], 256) if schedule.chunks > 1 else None
     colours = ScalarMappable(norm, "turbo")
-    senders = Counter((step, row.src) for step, row in transfers)
+    messages = defaultdict(list)
     for step, row in transfers:
-        _arrows(axes, step, row, colours if norm else None)
-        if norm and len(transfers) <= MOST_LABELS:
-            _label(axes, step, row, alone=senders[step, row.src] == 1)
+        messages[step, row.src, row.dst].append(row)
+    senders = Counter((step, src) for step, src, _ in messages)
+    each_chunk = sum(row.count for _, row in transfers) <= MOST_ARROWS
+    for (step, src, _), rows in messages.items():
+        _arrows(axes, step, rows, colours if norm else None, each_chunk)
+        if norm and len(messages) <= MOST_LABELS:
+            _label(axes, step, rows, alone=senders[step, src] == 1)
     if norm:
         ticks = sorted({round(k * (schedule.chunks - 1) / 8) for k in range(9)})
         figure.colorbar(colours, ax=axes, label="chunk", ticks=ticks, pad=0.01, aspect=30)
+    charts.keep_text_literal(figure)
     with atomic_files.replacing(path) as draft:
         figure.savefig(draft, dpi=150)
 
@@ -108,21 +93,27 @@ def _shade(axes: Axes, nodes: Sequence[int]) -> None:
                   rotation=270, color="0.4")  # fmt: skip
 
 
-def _arrows(axes: Axes, step: int, row: Transfer, colours: ScalarMappable | None) -> None:
-    single = row.count <= MOST_LINES
-    lines = range(row.count) if single else [(row.count - 1) / 2]
-    for line in lines:
-        aside = APART * (line - (row.count - 1) / 2) if single else 0.0
-        colour = colours.to_rgba(np.array(row.dst_chunk + line)) if colours else "C0"
-        style = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "color": colour, "linewidth": 1.4 if single else 4}
+def _arrows(axes: Axes, step: int, rows: Sequence[Transfer], colours: ScalarMappable | None, each_chunk: bool) -> None:
+    """Draw the transfers of a step between two ranks side by side, with an arrow for each chunk or each transfer."""
+    if each_chunk:
+        lines = [(row, row.dst_chunk + offset) for row in rows for offset in range(row.count)]
+    else:
+        lines = [(row, row.dst_chunk + (row.count - 1) // 2) for row in rows]
+    apart = min(APART, WIDEST / len(lines))
+    for number, (row, chunk) in enumerate(lines):
+        aside = apart * (number - (len(lines) - 1) / 2)
+        colour = colours.to_rgba(np.array(chunk)) if colours else "C0"
+        width = max(0.6, 1.4 * apart / APART) if each_chunk else 3
+        style = {"arrowstyle": "-|>", "shrinkA": 0, "shrinkB": 0, "color": colour, "linewidth": width}
         style["linestyle"] = "-" if row.reduce else (0, (4, 2))
         axes.annotate("", (step + 0.85, row.dst + aside), (step + 0.15, row.src + aside), arrowprops=style)
 
 
-def _label(axes: Axes, step: int, row: Transfer, alone: bool) -> None:
-    """Label a transfer's arrow with its chunk indices, close to the sender so that crossing arrows do not hide it."""
-    last = f"..{row.dst_chunk + row.count - 1}" if row.count > 1 else ""
-    fraction = min(FAN, NEAR / abs(row.dst - row.src)) if alone else FAN
-    place = step + 0.15 + 0.7 * fraction, row.src + fraction * (row.dst - row.src)
-    axes.text(*place, f"c{row.dst_chunk}{last}", fontsize=7, ha="center", va="center",
+def _label(axes: Axes, step: int, rows: Sequence[Transfer], alone: bool) -> None:
+    """Label the arrows between two ranks with their chunks, close to the sender so that others do not hide it."""
+    spans = [f"{row.dst_chunk}..{row.dst_chunk + row.count - 1}" if row.count > 1 else row.dst_chunk for row in rows]
+    src, dst = rows[0].src, rows[0].dst
+    fraction = min(FAN, NEAR / abs(dst - src)) if alone else FAN
+    place = step + 0.15 + 0.7 * fraction, src + fraction * (dst - src)
+    axes.text(*place, f"c{','.join(map(str, spans))}", fontsize=7, ha="center", va="center",
               bbox={"boxstyle": "square,pad=0.1", "facecolor": "white", "edgecolor": "none"})  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.algorithms import multi_channel
+from hpcdist.algorithms.custom import is_compiled
 from hpcdist.algorithms.in_network import in_network, pieces_of
 from hpcdist.algorithms.table import Trait, family_of
 from hpcdist.schedule.ir import Ints, Schedule
@@ -83,6 +84,14 @@ class CollectiveRequest(NamedTuple):
     calls: int
     groups: int
     trees: int
+    compile: Callable[[str, Sequence[int], int], Schedule] | None = None  # of a name, the nodes and the bytes
+
+    def _schedule(self, name: str, members: Ints, topology: Topology) -> Schedule:
+        if self.compile and self.kind == "allreduce" and is_compiled(name):
+            return self.compile(
+                name, np.unique(members // topology.ranks, return_inverse=True)[1].tolist(), self.nbytes
+            )
+        return _schedule(self.kind, name, members, topology)
 
     def check(self, names: Sequence[str], topology: Topology) -> None:
         """Raise a `ValueError` if any of the algorithms `names` is unknown, or too large to simulate."""
@@ -110,7 +119,7 @@ class CollectiveRequest(NamedTuple):
                     "ranks or calls, or flow-level simulation (a topology that is not virtual and sets no `window`)",
                 )
             for name in names:
-                check_packets(_schedule(self.kind, name, members, topology), self.nbytes, topology.eager, self.calls)
+                check_packets(self._schedule(name, members, topology), self.nbytes, topology.eager, self.calls)
             return
         advice = "ranks, or another --algorithm"
         for name in names:
@@ -162,14 +171,12 @@ class CollectiveRequest(NamedTuple):
         Only the schedule of the group with the ranks `members` is built; the other groups are assumed to be equal.
         """
         trees, others, by_ranks = self._split_groups(name)
-        messages, steps = (
-            collective.simulated_size(_schedule(self.kind, by_ranks, members, topology)) if others else (0, 0)
-        )
+        messages, steps = collective.simulated_size(self._schedule(by_ranks, members, topology)) if others else (0, 0)
         return others * messages, others * steps + trees * (pieces_of(self.nbytes) + 1)
 
     def write_chakra(self, name: str, topology: Topology, folder: Path) -> None:
         """Export algorithm `name` to `folder` as Chakra execution traces (the input of ASTRA-sim), one per rank."""
-        schedule = _schedule(self.kind, name, np.arange(self.ranks), topology)
+        schedule = self._schedule(name, np.arange(self.ranks), topology)
         chakra.write(programs_of(schedule, self.nbytes, self.nbytes), folder, reducing=topology.reducing)
 
     def as_flows(self, name: str, network: Network) -> SimulationResult:
@@ -186,13 +193,13 @@ class CollectiveRequest(NamedTuple):
                 parts.append((schedule, np.concatenate([members, network.switches_of(members)])))
             else:
                 by_ranks = FALLBACK if name == IN_NETWORK else name
-                parts.append((_schedule(self.kind, by_ranks, members, network.topology), members))
+                parts.append((self._schedule(by_ranks, members, network.topology), members))
         made = collective.together(parts, self.nbytes, network)
         return SimulationResult(name, made.seconds, made.outcome, {"ranks": self.ranks, "nbytes": self.nbytes})
 
     def as_packets(self, name: str, network: Network) -> SimulationResult:
         """Simulate the collective with algorithm `name` packet by packet, and return the mean time per call."""
-        schedule = _schedule(self.kind, name, np.arange(self.ranks), network.topology)
+        schedule = self._schedule(name, np.arange(self.ranks), network.topology)
         outcome = simulate_plan(schedule, self.nbytes, network, self.calls)
         return SimulationResult(
             name, outcome.seconds / self.calls, outcome, {"ranks": self.ranks, "nbytes": self.nbytes}

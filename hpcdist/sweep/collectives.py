@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcdist import algorithms
-from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_explicit
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_code
 from hpcdist.algorithms.table import Trait, names
 from hpcdist.collectives.tuning.choice import NCCL
 from hpcdist.device.paths import AUTO
@@ -102,4 +102,4 @@ def has_algorithm(collective: str, name: str) -> bool:
 
 def is_selectable(name: str) -> bool:
     """Return whether a selection table may draw on the results of the algorithm `name`."""
-    return not (is_explicit(name) or name == AUTO or name.startswith(BLOCKING))
+    return not (is_code(name) or name == AUTO or name.startswith(BLOCKING))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 
-from hpcdist.algorithms.custom import EXPLICIT, is_explicit
+from hpcdist.algorithms.custom import COMPILED, EXPLICIT, is_explicit
 from hpcdist.collectives.tuning.choice import LIBRARIES
 from hpcdist.sweep.record import Timed, of_library
 
@@ -40,7 +40,7 @@ def explanation(names: Collection[str]) -> str:
     """Return why the kinds differ, and how to run the plain code on the engine. Return "" unless `names` has both."""
     if not {ENGINE, PLAIN} <= {*map(kind_of, names)}:
         return ""
-    twins = dict.fromkeys(REPEAT.sub("", name).replace(EXPLICIT, "compiled:", 1) for name in names if is_explicit(name))
+    twins = dict.fromkeys(REPEAT.sub("", name).replace(EXPLICIT, COMPILED, 1) for name in names if is_explicit(name))
     return (
         "Each kind is ranked by itself. The engine runs plans in C, and between hosts sends segments below MPI's eager "
         f"limit; plain code sends whole messages from Python. To run its all-reduce on the engine: {', '.join(twins)}"

@@ -29,7 +29,7 @@ def check_algorithms(comm: MPI.Intracomm, topology: Sequence[int], options: Opti
     """
     problem = None
     try:
-        for name in options.explicit:
+        for name in map(custom.as_explicit, filter(custom.is_code, options.algorithms)):
             functions_of(name)
             if custom.is_own_function(name):
                 why_unsupported(name, comm.size)  # the declaration may fail

@@ -12,6 +12,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms import layered
+from hpcdist.algorithms.custom import is_compiled
 from hpcdist.collectives.executor.averaged import accumulator_format
 from hpcdist.device import Accelerator
 from hpcdist.device.accelerator import trim
@@ -98,16 +99,16 @@ class Footprint:
         if HOST in self._paths:
             partial_results = 0 if point.collective in (ALLREDUCE, PINGPONG) else nbytes
             inbox = max(self._host_inboxes(nbytes), default=0)
-            return Memory(accumulator + partial_results + max(inbox, self._inbox_of_shared(nbytes)))
+            return Memory(accumulator + partial_results + max(inbox, self._unknown_inbox(nbytes)))
         pinned = [point.nbytes * (1 if IN_PLACE in self._options.what.placements else 2)]  # for staging MPI's call
-        on_device = [self._inbox_of_shared(nbytes)]
+        on_device = [self._unknown_inbox(nbytes)]
         for program in self._programs:
             boxes = (program.inbox + program.outbox) * nbytes // program.chunk_map.count
             if program.staged:
                 pinned.append(boxes)
             if not program.staged or self._is_layered:  # within a node, messages may bypass the host
                 on_device.append(program.inbox * nbytes // program.chunk_map.count)
-        return Memory(max(*pinned, self._inbox_of_shared(2 * nbytes)), accumulator + max(on_device))
+        return Memory(max(*pinned, self._unknown_inbox(2 * nbytes)), accumulator + max(on_device))
 
     def _host_inboxes(self, nbytes: int) -> Iterator[int]:
         """Yield the inbox size of each plan on host buffers, which works through a large buffer in rounds."""
@@ -117,10 +118,11 @@ class Footprint:
             per_round = min(nbytes, chunks * segments_per_round(chunks, segment) * segment)
             yield program.inbox * per_round // program.chunk_map.count
 
-    def _inbox_of_shared(self, nbytes: int) -> int:
-        """Return the inbox size of "shared" between nodes, whose schedule is not known before its plan exists."""
+    def _unknown_inbox(self, nbytes: int) -> int:
+        """Return the inbox size of "shared" between nodes and of compiled code, whose schedules are not known yet."""
         own = [name for name in self._options.names if is_schedule(name)]
-        return nbytes if self._is_layered and own != self._options.with_messages else 0
+        is_unknown = any(map(is_compiled, own)) or (self._is_layered and own != self._options.with_messages)
+        return nbytes if is_unknown else 0
 
 
 def check(

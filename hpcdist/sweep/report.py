@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_custom, is_explicit
+from hpcdist.algorithms.custom import EXPLICIT_MAIN, as_explicit, is_code, is_custom, is_explicit
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Rule
 from hpcdist.device.paths import AWARE, HOST
@@ -165,7 +165,7 @@ def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Ite
         where = [_where(first.ranks, first.nodes, first.dtype, first.memory, first.route)]
         where += [word for word in (first.op, first.timing) if word not in ("sum", "none", "pipelined")]
         yield "#"
-        has_own = any(is_custom(record.algorithm) for record in block)
+        has_own = any(is_custom(as_explicit(record.algorithm)) for record in block)
         title, ours = ("algorithm", "time") if has_own else ("hpcdist algorithm", "hpcdist")
         title += f" {kinds.WHERE[kind]}" if has_plain else ""
         width = max(NAME_WIDTH, *(len(record.algorithm) for record in block if not of_library(record.algorithm)))
@@ -252,7 +252,7 @@ def _best(
     entries = []
     for row, verdict in zip(ours, verdicts(ours), strict=True):
         mark = "x" if winner == "?" else MARKS.get(verdict, "x")
-        is_shown = mark != "x" or winner == "?" or row.algorithm in absent or is_explicit(row.algorithm)
+        is_shown = mark != "x" or winner == "?" or row.algorithm in absent or is_code(row.algorithm)
         if is_shown and row.algorithm != winner:
             entries.append(f"{row.algorithm}{SPACE}{mark}{row.time_us_p50 / best.time_us_p50:.2f}")
     entries += [f"{name}{SPACE}{why}" for name, why in absent.items() if name not in by_name]

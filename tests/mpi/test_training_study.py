@@ -59,8 +59,9 @@ def test_a_study_finds_the_planted_times(comm, shared, monkeypatch):
     code, text, rows = study(comm, shared, "mpi,ring,explicit:ring")
     assert "loading" not in text
     assert (code, len(rows)) == (0, 9)
+    planted = {"ring": (2, "fastest"), "mpi": (4, "slower"), "explicit:ring": (4, "tie")}  # plain code's rival is mpi
     for (ranks, name), row in rows.items():
-        seconds, verdict = (1, "undecided") if ranks == 1 else {"ring": (2, "fastest")}.get(name, (4, "slower"))
+        seconds, verdict = (1, "undecided") if ranks == 1 else planted[name]
         numbers = [float(row[key]) for key in ("step_s", "step_s_high", "samples_per_s", "efficiency")]
         assert (numbers, row["verdict"]) == ([seconds, seconds, 10 * ranks / seconds, 1 / seconds], verdict)
     assert {path.name for path in shared.iterdir()} == {f"training.{kind}" for kind in ("csv", "png", "svg", "json")}

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
+import faulthandler
 import os
 import pickle
 import signal
 import sys
 import warnings
+from collections.abc import Callable
 
 from hpcdist.errors import ScheduleError
 from hpcdist.functions.simulated import modules
-from hpcdist.functions.simulated.recovery import recover
+from hpcdist.functions.simulated.compiler import compile_function, draw
 from hpcdist.functions.simulated.verification import verify
 from hpcdist.functions.simulated.world import NoVerdictError
 from hpcdist.launch.supervisor import end_with_parent
 from hpcdist.util.paths import running_command
+
+ACTIONS: dict[str, Callable[..., object]] = {"verify": verify, "draw": draw, "compile": compile_function}
 
 
 @running_command()
@@ -25,10 +30,13 @@ def main() -> None:
     with open(os.dup(1), "wb") as reply, open(os.devnull, "w") as null:
         os.dup2(null.fileno(), 1)  # the function runs hundreds of times, and may print each time
         warnings.simplefilter("ignore")
+        libc = ctypes.CDLL(None)
+        libc.signal(signal.SIGSEGV, libc._exit)  # an access to traced memory is no reason for a core dump
+        faulthandler.enable()
         modules.install()
         result: tuple[object, object]
         try:
-            result = {"verify": verify, "recover": recover}[action](*arguments), None
+            result = ACTIONS[action](*arguments), None
         except NoVerdictError as error:
             result = None, str(error)
         except (ScheduleError, ValueError) as error:

@@ -30,15 +30,16 @@ class Scattered:
 
     def __init__(self, memory: NDArray, offsets: NDArray[np.int64], dtype: np.dtype) -> None:
         self._at_each_byte: NDArray = np.ndarray(memory.size - dtype.itemsize + 1, dtype, memory, strides=(1,))
-        self._offsets = offsets
+        self.memory = memory
+        self.offsets = offsets
         self.dtype = dtype
         self.nbytes = offsets.size * dtype.itemsize
 
     def __getitem__(self, everything: Any) -> NDArray:
-        return self._at_each_byte[self._offsets]
+        return self._at_each_byte[self.offsets]
 
     def __setitem__(self, everything: Any, values: NDArray) -> None:
-        self._at_each_byte[self._offsets] = values
+        self._at_each_byte[self.offsets] = values
 
     def copy(self) -> NDArray:
         """Return the elements as a contiguous array."""
@@ -47,7 +48,7 @@ class Scattered:
     @cached_property
     def addresses(self) -> NDArray[np.int64]:
         """Those of the elements, in increasing order."""
-        return np.sort(self._offsets, kind="stable") + self._at_each_byte.ctypes.data
+        return np.sort(self.offsets, kind="stable") + self._at_each_byte.ctypes.data
 
 
 Region = NDArray | Scattered  # an array is flat and contiguous

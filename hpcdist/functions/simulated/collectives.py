@@ -33,6 +33,7 @@ from hpcdist.functions.simulated.operators import SUM, Op, Reduction, counted, t
 from hpcdist.functions.simulated.requests import PROC_NULL, UNDEFINED, Operation, Prequest, Request
 from hpcdist.functions.simulated.stubs import Stub, c_int, c_ints, require_simulated
 from hpcdist.functions.simulated.topologies import DIST_GRAPH, GRAPH, Cartesian, Edges, Grid, Link
+from hpcdist.functions.simulated.traced_memory import memory_of, refuse_collective
 from hpcdist.functions.simulated.world import current, unsupported
 
 IN_PLACE = object()
@@ -112,8 +113,14 @@ def _pickled(obj: Any) -> bytes:
     return pickle.dumps(obj, pickle.HIGHEST_PROTOCOL)
 
 
-def _forms(name: str, start: Callable[..., Collective]) -> tuple[Callable[..., Any], ...]:
-    """Return the blocking method `name`, the nonblocking and the persistent one. They pass `start` their arguments."""
+def _forms(name: str, begin: Callable[..., Collective]) -> tuple[Callable[..., Any], ...]:
+    """Return the blocking method `name`, the nonblocking and the persistent one. They pass `begin` their arguments."""
+
+    def start(comm: Intracomm, call: str, *arguments: Any, **keywords: Any) -> Collective:
+        for message in (*arguments, *keywords.values()):
+            if memory_of(message[0] if isinstance(message, list | tuple) and message else message):
+                refuse_collective(call)
+        return begin(comm, call, *arguments, **keywords)
 
     def blocking(comm: Intracomm, *arguments: Any, **keywords: Any) -> None:
         start(comm, name, *arguments, **keywords).wait()

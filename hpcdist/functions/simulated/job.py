@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, is_supported
 from hpcdist.functions.loading import HOW_TO_BE_LOSSY, Function, load_own_function
-from hpcdist.functions.places import is_users_file, place_of
+from hpcdist.functions.places import is_users_file, place_of, shortened
 from hpcdist.functions.simulated.buffers import reason_for
 from hpcdist.functions.simulated.collectives import Intracomm
 from hpcdist.functions.simulated.communicators import GIVEN
@@ -72,7 +73,7 @@ class Job:
     def __init__(self, name: str, nodes: Sequence[int], limits: Limits) -> None:
         self.world = World(nodes, limits)
         self._functions: dict[int, Function] = {}
-        self._comms = [Intracomm(GIVEN) for _ in nodes]
+        self.comms = [Intracomm(GIVEN) for _ in nodes]
         self._buckets: dict[tuple[int, int], NDArray] = {}  # by rank and length
         self._stores = [np.zeros(0) for _ in nodes]  # of which each rank's latest buckets are slices
         self.is_supported = True
@@ -102,21 +103,36 @@ class Job:
 
         def body(rank: Rank) -> None:
             number = rank.number
-            for module in rank.modules.modules.values() if self.on_gpu else ():
-                vars(module).setdefault("isinstance", isinstance_as_in_cupy)
             for call, (results, returned) in enumerate(outcomes):
                 is_bucket = len(inputs) > 1 and call % 3 != 2
                 buffer = self._bucket(number, results[number].size) if is_bucket else self._array(results[number].size)
                 buffer[:] = results[number]
-                returned[number] = self._functions[number](self._comms[number], buffer)
+                returned[number] = self._call_function(rank, buffer)
                 results[number] = np.asarray(buffer).astype(np.float32, copy=is_bucket)
-                for operation in rank.open:
-                    if operation.has_peer:
-                        text = f"{rank} returns without a Wait for its {operation}, at {operation.place}"
-                        rank.fail(f"open {operation.place}", text)
 
         fault = self.world.outcome or self.world.call(body)
         return fault if isinstance(fault, Fault) else outcomes
+
+    def call_on(self, buffers: Sequence[NDArray]) -> Fault | None:
+        """Call the function once, on each rank's own array, and return the first fault of its MPI calls."""
+        fault = self.world.outcome or self.world.call(lambda rank: self._call_function(rank, buffers[rank.number]))
+        return fault if isinstance(fault, Fault) else None
+
+    def _call_function(self, rank: Rank, buffer: NDArray) -> Any:
+        for module in rank.modules.modules.values() if self.on_gpu else ():
+            vars(module).setdefault("isinstance", isinstance_as_in_cupy)
+        returned = self._functions[rank.number](self.comms[rank.number], buffer)
+        for operation in rank.open:
+            if operation.has_peer:
+                text = f"{rank} returns without a Wait for its {operation}, at {operation.place}"
+                rank.fail(f"open {operation.place}", text)
+        return returned
+
+    @property
+    def definition(self) -> str:
+        """The function's place in the user's files, for a message."""
+        code = getattr(inspect.unwrap(self._functions[0]), "__code__", None)
+        return f"the function at {shortened(code.co_filename)}:{code.co_firstlineno}" if code else "the function"
 
     def _array(self, length: int) -> NDArray:
         return (DeviceArray if self.on_gpu else np.ndarray)(length, self.dtype)

@@ -37,6 +37,7 @@ from hpcdist.functions.simulated.requests import (
     require_status,
 )
 from hpcdist.functions.simulated.stubs import c_int, require_simulated, stub_in_mpi
+from hpcdist.functions.simulated.traced_memory import memory_of, snapshot
 from hpcdist.functions.simulated.world import Rank, Wait, current
 
 IRECV_NBYTES = 1 << 15  # mpi4py's default room for the pickle of an `irecv`
@@ -124,8 +125,8 @@ class Send(Operation):
 
     def __init__(self, call: Call, context: Context, payload: Region | bytes, dest: int, tag: int) -> None:
         self.is_pickled = call.is_pickled
-        self.has_gaps = isinstance(payload, Scattered)
-        reads = [] if isinstance(payload, bytes) or call.replaces else [payload]
+        is_traced = bool(memory_of(payload))
+        reads = [] if isinstance(payload, bytes) or call.replaces or is_traced else [payload]
         super().__init__(call.name, _details("to", context, dest, tag), reads)
         world = self.rank.world
         self.source = source = context.ranks[self.rank.number]
@@ -136,11 +137,13 @@ class Send(Operation):
             return
         if isinstance(payload, bytes):
             self.data = np.frombuffer(payload, BYTE)
+        elif is_traced:
+            self.data = snapshot(payload)
         else:
             self.data = self.sent[0] if reads else payload.copy()
         self.keys = (source, tag), (source, ANY_TAG), (ANY_SOURCE, tag), (ANY_SOURCE, ANY_TAG)
         self.arrival = Polled()
-        world.count_message(self.data.nbytes)
+        world.count_message(0 if is_traced else self.data.nbytes)
         if world.observe:
             world.observe(self, False)
         receiver = world.ranks[context.members[dest]]
@@ -194,10 +197,9 @@ class Receive(Operation):
     def __init__(
         self, call: str, context: Context, target: Region | float, source: int, tag: int, send: Send | None = None
     ) -> None:
-        writes = [] if isinstance(target, int | float) else [target]
+        writes = [] if isinstance(target, int | float) or memory_of(target) else [target]
         super().__init__(call, _details("from", context, source, tag), (), writes)
         world = self.rank.world
-        self.has_gaps = isinstance(target, Scattered)
         self.key = source, tag
         self.send = send
         self._target = target
@@ -252,9 +254,11 @@ class Receive(Operation):
             self._refuse(
                 send, f"{data.nbytes // dtype.itemsize} elements", f"at most {target.nbytes // dtype.itemsize}"
             )
+        if (deliver := self.rank.world.deliver_traced) and (memory_of(data) or memory_of(target)):
+            return deliver(data, target)
         elements = target[...]
         elements.view(BYTE)[: data.nbytes] = data.view(BYTE)
-        if self.has_gaps:
+        if isinstance(target, Scattered):
             target[...] = elements
         return None
 

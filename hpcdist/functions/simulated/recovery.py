@@ -1,230 +1,210 @@
-"""Recover the schedule of a function from the values that it sends, for `hpcdist show` and `predict`.
+"""Turn the traced results of a function into a schedule with the same additions.
 
-With ones in all buffers, a message shows how many terms it holds. With each element's position there, it shows which
-slice it is. A step has the messages that can be in flight together if no send is buffered.
+In a schedule, a rank has one place for each chunk. It sends from there, and adds to it or overwrites it. So the values
+that a rank sends or keeps must be versions of that place, one after the other. A transfer stays in the step of its
+message, unless it would then overwrite a version that has yet to be sent.
 """
 
 from __future__ import annotations
 
-import pickle
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import groupby
+from collections.abc import Iterator, Sequence
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.errors import ScheduleError
-from hpcdist.functions.simulated.cases import LONG_TOTAL, even_length, random_terms
-from hpcdist.functions.simulated.collectives import Collective
-from hpcdist.functions.simulated.datatypes import BYTE
-from hpcdist.functions.simulated.job import UNLOADABLE, Job
-from hpcdist.functions.simulated.messages import Receive, Send
-from hpcdist.functions.simulated.requests import Operation
-from hpcdist.functions.simulated.verification import limits_for, require_feasible
-from hpcdist.functions.simulated.world import Fault, NoVerdictError
-from hpcdist.schedule.ir import Rows, Schedule, Step
+from hpcdist.functions.simulated.recovered import Recovered
+from hpcdist.functions.simulated.traced_memory import MOST_SLICES, Message, Run, Value
+from hpcdist.functions.simulated.world import NoVerdictError
+from hpcdist.schedule.ir import PairedRows, Rows, Schedule, Step
 from hpcdist.schedule.verify import StepError, verify
-from hpcdist.util.sizes import plural
-from hpcdist.util.text_files import printable_lines
 
-FIRST_MARK = 2  # the value of element 0, which must differ from the ones
-WITHOUT_DATA = ("Barrier", "Ibarrier", "Dup", "Idup", "Split", "Create", "Sub")  # how the names of such calls begin
+MOST_TRANSFERS = 2_500_000  # of single chunks
 
 
-class Progression(NamedTuple):
-    """The values of a message: `length` numbers from `first`, which rise by `slope`. That is NaN if they do not."""
+class _Write(NamedTuple):
+    """The `arrivals` that make a version. They are added to each other, and then to the version `before`, if any."""
 
-    length: int
-    first: float
-    slope: float
-
-
-@dataclass
-class Message:
-    """A message with the elements from `start` to `stop`, each a sum of `terms` terms."""
-
-    src: int
-    dst: int
-    start: int
-    stop: int
-    terms: int
-    place: str
-    step: int = 0
-    reduce: bool = False
+    before: Value | None
+    arrivals: list[Value]
 
 
-def _progression_of(send: Send) -> Progression:
-    data = send.data
-    if send.is_pickled:
-        value = pickle.loads(data.tobytes())
-        parts = [*value.values()] if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-        arrays = [part for part in parts if isinstance(part, np.ndarray)]
-        floats = [part for part in parts if isinstance(part, float | np.floating)]
-        data = np.concatenate([*map(np.ravel, arrays), floats])
-    elif data.dtype == BYTE and data.size % 4 == 0:
-        data = data.view(np.float32)
-    if not data.size:
-        return Progression(0, 0, 0)
-    slopes = np.diff(data) if data.size > 1 else np.zeros(1)
-    return Progression(data.size, float(data[0]), float(slopes[0]) if (slopes == slopes[0]).all() else np.nan)
+class _Chunk:
+    """The transfers of the elements `name`, given each rank's result. If they are not `exact`, any order will do."""
+
+    def __init__(self, name: str, results: Sequence[Value], exact: bool) -> None:
+        self._name = name
+        self._results = results
+        self._exact = exact
+        values, held = self._origins()
+        self._is_local: set[Value] = set()  # the values that need their rank's place, or hold one that does
+        for value in values:
+            if value in held or not value.operands or (not value.message and self._is_local & {*value.operands}):
+                self._is_local.add(value)
+        self._writes: dict[Value, _Write] = {}
+        for value in reversed(values):
+            if value in held:
+                self._writes[value] = write = self._write_of(value)
+                held.update([write.before] if write.before else [])
+        self._next = self._succession()
+
+    def _origins(self) -> tuple[list[Value], set[Value]]:
+        """Return the values that the results are made of, oldest first, and those of them that are sent or kept."""
+        held = {*self._results}
+        seen: set[Value] = set()
+        pending = [*held]
+        while pending:
+            if (value := pending.pop()) not in seen:
+                seen.add(value)
+                pending += value.operands
+                held.update(value.operands if value.message else ())
+        return sorted(seen, key=lambda value: value.number), held
+
+    def _write_of(self, value: Value) -> _Write:
+        if value.message or not value.operands:
+            return _Write(None, [value] if value.message else [])
+        before, added = sorted(value.operands, key=lambda each: (each not in self._is_local, bool(each.message)))
+        if added in self._is_local:
+            raise self._conflict(value)
+        arrivals = []
+        pending = [added]
+        while pending:
+            if (part := pending.pop()).message:
+                arrivals.append(part)
+                continue
+            pending += sorted(part.operands, key=lambda each: (bool(each.message), each.number), reverse=True)
+            if self._exact and not any(each.message for each in part.operands):
+                raise NoVerdictError(f"it adds two sums of received parts at {part.place}; a step adds one at a time")
+        return _Write(before, arrivals)
+
+    def _conflict(self, value: Value) -> NoVerdictError:
+        return NoVerdictError(
+            f"rank {value.rank} needs two versions of {self._name} at once, at {value.place}; it sends a copy of "
+            "earlier data, but a step sends from the buffer"
+        )
+
+    def _succession(self) -> dict[Value, Value]:
+        """Return the next version of each but a rank's result."""
+        following: dict[Value, Value] = {}
+        firsts = defaultdict(list)  # each rank's input, and the values that overwrite its place
+        for value, write in self._writes.items():
+            if write.before is None:
+                firsts[value.rank].append(value)
+            elif following.setdefault(write.before, value) is not value:
+                raise self._conflict(value)
+        for rank, result in enumerate(self._results):
+            chains = [(first, _last(first, following)) for first in firsts[rank]]
+            chains.sort(key=lambda chain: (bool(chain[0].message), chain[1] is result, chain[0].number))
+            if chains[-1][1] is not result:
+                raise self._conflict(chains[-1][0])
+            following.update((last, first) for (_, last), (first, _) in pairwise(chains))
+        return following
+
+    def _steps(self) -> dict[Value, int]:
+        """Return the step in which each version is written."""
+        steps = {}
+        bounds = []  # a version, a later one, and the least number of steps between them
+        for value, (_, arrivals) in reversed(self._writes.items()):
+            steps[value] = max((arrival.message.step for arrival in arrivals if arrival.message), default=-1)
+            for (source,) in (arrival.operands for arrival in arrivals):
+                bounds.append((source, value, 1))
+                bounds += [(value, self._next[source], 0)] if source in self._next else []
+            if later := self._next.get(value):
+                bounds.append((value, later, int(bool(value.message or later.message))))
+        for _ in range(len(steps) + 1):
+            delayed = None
+            for earlier, later, gap in bounds:
+                if steps[later] < steps[earlier] + gap:
+                    steps[later] = steps[earlier] + gap
+                    delayed = later
+            if delayed is None:
+                return steps
+        raise self._conflict(delayed or self._results[0])
+
+    def transfers(self) -> Iterator[tuple[Message, int, int, bool, bool]]:
+        """Yield each one's message, step, place among that step's into the chunk, and whether it adds and is paired."""
+        steps = self._steps()
+        written: dict[tuple[int, int], int] = defaultdict(int)
+        for value, (before, arrivals) in reversed(self._writes.items()):
+            for index, arrival in enumerate(arrivals):
+                assert arrival.message
+                yield arrival.message, steps[value], written[value.rank, steps[value]], before is not None, index > 0
+                written[value.rank, steps[value]] += 1
 
 
-class _Trace:
-    """The messages of one call.
-
-    Attributes:
-        events: Each start and completion of a send or a receive, in their order. A completion has True.
-        values: Those of each send.
-    """
-
-    def __init__(self, job: Job, values: NDArray) -> None:
-        self.events: list[tuple[Send | Receive, bool]] = []
-        self.values: dict[Send, Progression] = {}
-        self._collective: Operation | None = None
-        job.world.observe = self._observe
-        outcomes = job.call(np.tile(values.astype(np.float32), (len(job.world.ranks), 1)))
-        if isinstance(outcomes, Fault):
-            raise NoVerdictError("its messages depend on the values")
-        if self._collective:
-            raise NoVerdictError(
-                f"the messages of its {self._collective.call} at {self._collective.place} are MPI's own"
-            )
-
-    def _observe(self, operation: Operation, is_completed: bool) -> None:
-        if isinstance(operation, Collective) and not operation.call.startswith(WITHOUT_DATA):
-            self._collective = self._collective or operation
-        elif isinstance(operation, Send | Receive) and operation.has_peer:
-            self.events.append((operation, is_completed))
-            if isinstance(operation, Send) and not is_completed:
-                self.values[operation] = _progression_of(operation)
+def _last(value: Value, following: dict[Value, Value]) -> Value:
+    while value in following:
+        value = following[value]
+    return value
 
 
-def _messages(ones: _Trace, positions: _Trace) -> dict[Send, Message]:
-    """Return the messages that carry data, by their send in the trace `positions`."""
-    if len(ones.values) != len(positions.values):
-        raise NoVerdictError("its messages depend on the values")
-    messages = {}
-    for counted, (send, marked) in zip(ones.values.values(), positions.values.items(), strict=True):
-        if counted == marked or not send.receive or send.receive.rank is send.rank:
-            continue
-        if send.has_gaps or send.receive.has_gaps:
-            raise NoVerdictError(f"the message of {send.rank} at {send.place} has a datatype with gaps")
-        terms = counted.first
-        start = marked.first / terms - FIRST_MARK if terms else np.nan
-        is_rising = marked.length == 1 or (counted.slope == 0 and marked.slope == terms)
-        if not (is_rising and terms >= 1 and terms % 1 == 0 and start >= 0 and start % 1 == 0):
-            raise NoVerdictError(f"the message of {send.rank} at {send.place} is not one slice of the buffer")
-        part = int(start), int(start) + marked.length
-        messages[send] = Message(send.rank.number, send.receive.rank.number, *part, int(terms), send.place)
-    return messages
+def chunks_of(results: Sequence[Sequence[Run]]) -> Iterator[tuple[int, list[Run]]]:
+    """Yield the first element and each rank's run, for each slice in which no rank's result changes its origin."""
+    changes = defaultdict(list)
+    for rank, runs in enumerate(results):
+        for run in runs:
+            changes[run.position].append((rank, run))
+    if len(changes) > MOST_SLICES:
+        raise NoVerdictError(f"it cuts the buffer into more than {MOST_SLICES:,} separate slices")
+    present: dict[int, Run] = {}
+    for start in sorted(changes):
+        present.update(changes[start])
+        yield start, [*present.values()]
 
 
-def _number_steps(trace: _Trace, messages: dict[Send, Message]) -> list[tuple[Message, bool]]:
-    """Give each message the first step in which both of its ranks are ready for it.
-
-    Return the start of each send, and with True the completion of each receive, in their order.
-    """
-    clocks: dict[int, int] = defaultdict(int)
-    latest: dict[int, tuple[Operation, Message]] = {}  # each rank's last operation, if that has been completed
-    ready: dict[Operation, int] = {}
-    order = []
-    for operation, is_completed in trace.events:
-        send = operation if isinstance(operation, Send) else operation.send
-        if send is None or send.receive is None or not (message := messages.get(send)):
-            continue
-        rank = operation.rank.number
-        if is_completed:
-            message.step = max(ready[send], ready[send.receive])
-            clocks[rank] = max(clocks[rank], message.step + 1)
-            latest[rank] = operation, message
-        else:
-            before = latest.pop(rank, None)
-            ready[operation] = before[1].step if before and _fans_out(*before, operation, message) else clocks[rank]
-        if is_completed == isinstance(operation, Receive):
-            order.append((message, is_completed))
-    return order
-
-
-def _fans_out(earlier: Operation, first: Message, later: Operation, second: Message) -> bool:
-    """Return whether two blocking calls scatter or gather like slices. A schedule does that in one step."""
-    is_same_call = earlier.call == later.call and later.call.lower() in ("send", "recv")
-    has_other_peer = (first.src, first.dst) != (second.src, second.dst)
-    is_disjoint = first.stop <= second.start or second.stop <= first.start
-    is_as_long = abs((first.stop - first.start) - (second.stop - second.start)) <= 1
-    return is_same_call and has_other_peer and is_disjoint and is_as_long
-
-
-def _find_reductions(order: Sequence[tuple[Message, bool]], size: int, cuts: NDArray[np.int64]) -> None:
-    """Follow which ranks each chunk of each rank holds, and so find out which messages are added."""
-    held = np.array([[1 << rank] for rank in range(size)], object).repeat(len(cuts) - 1, 1)  # as bit masks
-    sent: dict[int, NDArray] = {}
-    replaced: dict[int, tuple[Message, NDArray]] = {}  # each rank's last receive, and what it held before
-    for message, is_received in order:
-        chunks = slice(*np.searchsorted(cuts, (message.start, message.stop)))
-        if is_received:
-            own = held[message.dst, chunks]
-            masks = sent.pop(id(message))
-            replaced[message.dst] = message, own.copy()
-            message.reduce = not (own & masks).any()
-            own[:] = own | masks if message.reduce else masks
-            continue
-        masks = sent[id(message)] = held[message.src, chunks].copy()
-        if masks[0].bit_count() == message.terms:
-            continue
-        # A rank may receive, send its own part and only then add. That is an exchange in one step.
-        earlier, masks = replaced.get(message.src, (message, masks))
-        if (earlier.start, earlier.stop, masks[0].bit_count()) != (message.start, message.stop, message.terms):
-            raise NoVerdictError(
-                f"rank {message.src} sends a copy of earlier data at {message.place}, but a step sends from the buffer"
-            )
-        sent[id(message)] = masks
-        message.step = earlier.step
-
-
-def _schedule(name: str, size: int, messages: Sequence[Message], edges: NDArray[np.int64], cuts: NDArray) -> Schedule:
-    """Return the schedule in which the elements `cuts` are the first of the chunks `edges`."""
-    steps = []
-    for _, group in groupby(sorted(messages, key=lambda each: (each.step, each.src, each.dst)), lambda each: each.step):
-        src, dst, start, stop, adds = np.array([(m.src, m.dst, m.start, m.stop, m.reduce) for m in group]).T
-        first, end = edges[np.searchsorted(cuts, (start, stop))]
-        steps.append(Step.of(Rows.of(src, dst, first, count=end - first, reduce=adds)))
-    return Schedule(name, size, int(edges[-1]), steps)
-
-
-def recover(name: str, nodes: Sequence[int], nbytes: int) -> tuple[Schedule, int]:
-    """Return the schedule of the function on a buffer of about `nbytes` or less, and the elements of that buffer.
+def recover(name: str, results: Sequence[Sequence[Run]], messages: Sequence[Message], exact: bool) -> Recovered:
+    """Return the schedule that gives each rank its `results`, whose elements are all at their positions.
 
     Raises:
-        ScheduleError: If the function is wrong.
-        ValueError: If it cannot be loaded. It is a `NoVerdictError` if its messages form no schedule.
+        NoVerdictError: If there is none, or the results are not the sums.
     """
-    size = len(nodes)
-    require_feasible(name, [size])
-    length = even_length(size, max(64, min(nbytes // 4, LONG_TOTAL // size // max(1, size // 16))))
-    job = Job(name, nodes, limits_for(size))
-    fault = job.fault_for(random_terms(size, length), explains=True)
-    if fault and fault.kind == UNLOADABLE:
-        raise ValueError(fault.lines[0])
-    if fault and fault.kind != "rounding":
-        first, *others = fault.lines
-        heading = f"{name} is wrong on {plural(size, 'rank')}, with {length} elements: {first}"
-        raise ScheduleError(printable_lines(heading, *(f"    {line}" for line in others)))
-    ones = _Trace(job, np.ones(length))
-    positions = _Trace(job, FIRST_MARK + np.arange(length))
-    by_send = _messages(ones, positions)
-    messages = [*by_send.values()]
-    cuts = np.unique([0, length, *(end for message in messages for end in (message.start, message.stop))])
-    if cuts[-1] > length:
-        raise NoVerdictError("its messages are not slices of the buffer")
-    _find_reductions(_number_steps(positions, by_send), size, cuts)
-    schedule = _schedule(name, size, messages, np.arange(len(cuts)), cuts)
+    size = len(results)
+    length = sum(run.length for run in results[0])
+    chunks = [*chunks_of(results)]
+    starts = np.array([*(start for start, _ in chunks), length])
+    numbers = {message: number for number, message in enumerate(messages)}
+    tables = [np.zeros((0, 6), np.int64)]
+    count = 0
+    for chunk, (start, runs) in enumerate(chunks):
+        values = [run.value for run in runs if isinstance(run.value, Value)]
+        transfers = _Chunk(f"buffer[{start}:{starts[chunk + 1]}]", values, exact).transfers()
+        tables.append(np.array([(numbers[message], *rest, chunk) for message, *rest in transfers], int).reshape(-1, 6))
+        if (count := count + len(tables[-1])) > MOST_TRANSFERS:
+            raise NoVerdictError(f"its messages have more than {MOST_TRANSFERS:,} chunks in all")
+    table = np.concatenate(tables)
+    src, dst, steps, lengths = np.array([(m.src, m.dst, m.step, m.length) for m in messages], int).reshape(-1, 4).T
+    schedule = Schedule(name, size, max(1, len(chunks)), _steps_of(table, src, dst))
     try:
-        verify(schedule)
-    except StepError:
-        raise NoVerdictError("it sends a copy of earlier data, but a step sends from the buffer") from None
-    if np.ptp(np.diff(cuts)) > 1:  # a schedule's chunks are near-equal
-        schedule = _schedule(name, size, messages, cuts // np.gcd.reduce(cuts), cuts)
-    return schedule, length
+        verify(schedule) if length else None
+    except StepError as error:
+        raise NoVerdictError(f"it does not sum: {str(error).splitlines()[0].partition(': ')[2]}") from None
+    adds = np.zeros(len(messages), bool)
+    np.maximum.at(steps, table[:, 0], table[:, 1])
+    np.logical_or.at(adds, table[:, 0], table[:, 3])
+    whole = _split(Rows.of(src, dst, 0, count=lengths, reduce=adds), steps)
+    zeroed = np.array([runs[0].zeroed for _, runs in chunks], bool)
+    return Recovered(schedule, starts, zeroed, Schedule(name, size, max(1, length), whole))
+
+
+def _steps_of(table: NDArray[np.int64], src: NDArray[np.int64], dst: NDArray[np.int64]) -> list[Step]:
+    """Join the transfers of single chunks in `table` that are adjacent in one message, and sort them into steps."""
+    table = table[np.lexsort(table.T[::-1])]
+    message, step, order, adds, paired, chunk = table.T
+    cell = (step * (dst.max(initial=0) + 1) + dst[message]) * MOST_SLICES + chunk
+    is_alone = np.isin(cell, cell[paired == 1])  # the terms of a paired sum must have the same chunks
+    continues = (np.diff(table, axis=0) == [0, 0, 0, 0, 0, 1]).all(1) & ~is_alone[1:] & ~is_alone[:-1]
+    firsts = np.flatnonzero(np.concatenate([np.ones(min(1, len(table)), bool), ~continues]))
+    counts = np.diff(firsts, append=len(table))
+    message, step, order, adds, paired, chunk = table[firsts].T
+    rows = Rows.of(src[message], dst[message], chunk, count=counts, reduce=adds)
+    rows = PairedRows.marking(rows, paired) if paired.any() else rows
+    by_order = np.lexsort((chunk, rows.dst, rows.src, order))
+    return _split(rows.select(by_order), step[by_order])
+
+
+def _split(rows: Rows, steps: NDArray[np.int64]) -> list[Step]:
+    by_step = np.argsort(steps, kind="stable")
+    groups = groupby(by_step.tolist(), steps.tolist().__getitem__)
+    return [Step.of(rows.select(np.array([*group]))) for _, group in groups]

@@ -96,8 +96,13 @@ def node_name() -> str:
 def unsupported(what: str) -> NoReturn:
     """End the call without a verdict. The user's code cannot catch that."""
     place = place_in(sys._getframe())
+    give_no_verdict(f"it uses {what}{f' at {place}' if place else ''}, which is not simulated")
+
+
+def give_no_verdict(reason: str) -> NoReturn:
+    """End the call with a `NoVerdictError`, from the thread of a rank."""
     if world := World.running:
-        world.end(NoVerdictError(f"it uses {what}{f' at {place}' if place else ''}, which is not simulated"))
+        world.end(NoVerdictError(reason))
     raise Stop
 
 
@@ -237,6 +242,7 @@ class World:
         remarks: What is legal on some libraries only, by kind. Each is a clause for the verdict.
         unfreed: For each communicator that a rank has created and not freed, the place of its creation.
         observe: Gets each operation when it is started, and when it is completed, with True.
+        deliver_traced: Writes a message's data into a region, if either is in traced memory.
         messages: The messages and collectives of the last call.
         nbytes: Their size.
     """
@@ -257,6 +263,7 @@ class World:
         self.remarks: dict[str, str] = {}
         self.unfreed: dict[object, str] = {}
         self.observe: Callable[[Any, bool], None] | None = None
+        self.deliver_traced: Callable[[Any, Any], None] | None = None
         self.messages = self.nbytes = self.operations = self.progress = self._pending_nbytes = 0
         self.polling: deque[Rank] = deque()
         self.stalled: list[Rank] = []

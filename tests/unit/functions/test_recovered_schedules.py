@@ -29,7 +29,7 @@ def messages(schedule):
     "size", [pytest.param(size, marks=[] if size in (1, 6, 13) else pytest.mark.soak) for size in range(1, 34)]
 )
 def test_explicit_sends_the_messages_of_the_schedule(name, size):
-    recovered, _ = schedule_of(f"explicit:{name}", range(size), 4096)
+    recovered = schedule_of(f"explicit:{name}", range(size), 1024).schedule
     schedule = algorithms.allreduce(name, size)
     assert messages(recovered) == messages(schedule)
     assert len(recovered.steps) == len(schedule.steps)
@@ -52,7 +52,7 @@ def test_explicit_sends_the_messages_of_the_schedule(name, size):
 )
 def test_the_style_changes_no_message(style, like, steps):
     Path("mine.py").write_text(STYLES[style])
-    recovered, _ = schedule_of(NAME, range(4), 4096)
+    recovered = schedule_of(NAME, range(4), 1024).schedule
     assert messages(recovered) == messages(algorithms.allreduce(like, 4))
     assert len(recovered.steps) == steps
 
@@ -80,8 +80,28 @@ STRIDED = STYLES["pickled"].replace("np.array_split(buffer, size)", "[buffer[sta
 
 def test_a_send_between_a_receive_and_its_addition_is_an_exchange():
     Path("mine.py").write_text(HEAD + EXCHANGES)
-    recovered, _ = schedule_of(NAME, range(4), 4096)
+    recovered = schedule_of(NAME, range(4), 1024).schedule
     assert messages(recovered) == messages(algorithms.allreduce("recursive_doubling", 4))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        STYLES["pickled"].replace("target += incoming", "target += np.nan_to_num(incoming)"),
+        STYLES["pickled"].replace("isend(outgoing,", "isend(outgoing.astype(float),"),
+        STYLES["pickled"].replace("isend(outgoing,", "isend(outgoing.tolist(),"),
+        STYLES["pickled"].replace("    parts =", "    assert np.isfinite(buffer).all(), str(buffer)\n    parts ="),
+    ],
+    ids=["cleaned", "widened", "listed", "inspected"],
+)
+def test_a_function_that_changes_or_reads_its_values_is_drawn(text):
+    Path("mine.py").write_text(text)
+    assert messages(schedule_of(NAME, range(4), 1024).schedule) == messages(algorithms.allreduce("ring", 4))
+
+
+def test_a_strided_message_counts_once():
+    Path("mine.py").write_text(STRIDED)
+    assert cost.count(schedule_of(NAME, range(4), 1024).messages).messages.tolist() == [6] * 4
 
 
 def test_show_and_predict_give_what_they_give_for_the_schedule():
@@ -98,10 +118,9 @@ def test_show_and_predict_give_what_they_give_for_the_schedule():
     [
         (STYLES["collectives"], 2, "the messages of its Reduce_scatter at mine.py:7 are MPI's own"),
         (HEAD + PASSING, 2, "sends a copy of earlier data"),
-        (STRIDED, 2, "at mine.py:14 is not one slice of the buffer"),
         (STYLES["odd_even"].replace("rank % 2 == 0", "True"), 1, "deadlock"),
     ],
-    ids=["collectives", "copies", "strided", "wrong"],
+    ids=["collectives", "copies", "wrong"],
 )
 def test_otherwise_they_say_why_not(text, code, reason):
     Path("mine.py").write_text(text)

@@ -25,6 +25,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.program import HERE
 from hpcdist.schedule.reach import reach
+from hpcdist.schedule.reference import apply
 from hpcdist.schedule.stages import CheckPattern, Sizes, lower_unbound, lower_zero_copy, with_check
 from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Node, UnboundProgram
 
@@ -153,19 +154,7 @@ def nodes_of(topology: Sequence[int] | Hierarchy, bank_nbytes: int) -> list[Node
 
 def expected_results(schedule: Schedule, inputs: NDArray) -> NDArray:
     """Return each rank's array after the transfers of `schedule` are applied to `inputs` [rank, element]."""
-    starts, state = near_equal(inputs.shape[1], schedule.chunks), inputs.copy()
-    for step in schedule.steps:
-        before = state.copy()
-        for row in step.rows():
-            origin, first = (
-                (inputs, row.src_chunk - schedule.chunks)
-                if row.src_chunk >= schedule.chunks
-                else (before, row.src_chunk)
-            )
-            data = origin[row.src, starts[first] : starts[first + row.count]]
-            target = state[row.dst, starts[row.dst_chunk] : starts[row.dst_chunk + row.count]]
-            target[:] = target + data if row.reduce else data
-    return state
+    return apply(schedule, inputs, near_equal(inputs.shape[1], schedule.chunks))
 
 
 def run_interleaved(

@@ -13,6 +13,8 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from hpcdist.errors import ScheduleError
+from hpcdist.functions.simulated.process import schedule_of
+from hpcdist.schedule.ir import Schedule
 from hpcdist.simulate import libraries, nccl
 from hpcdist.simulate.gpus import GIB
 from hpcdist.simulate.libraries import EXPECTED_ERROR, LIBRARIES, NCCL
@@ -161,7 +163,7 @@ def simulate(
     elif ranks is None:
         raise ValueError("--collective needs the number of ranks, -n")
     else:
-        asked = CollectiveRequest(str(kind), ranks, nbytes, calls, groups, trees)
+        asked = CollectiveRequest(str(kind), ranks, nbytes, calls, groups, trees, _compiled)
         forced = nccl.Forced(names, protocol or "", channels or 0)
         figures = _collective(asked, library, forced, place, timeline, traces)
         unused = dict.fromkeys(others, "without --model") | _unused_by_collective(asked, names, place, traces)
@@ -169,6 +171,10 @@ def simulate(
     if warnings := given.without_effect(unused):
         figures = [result | {"warnings": [*result.get("warnings", ()), *warnings]} for result in figures]
     _show(title, figures, place if searches else None, out)
+
+
+def _compiled(name: str, nodes: Sequence[int], nbytes: int) -> Schedule:
+    return schedule_of(name, nodes, max(1, nbytes // 4)).to_scale()
 
 
 def _show(title: str, figures: Sequence[dict[str, Any]], searched: ClusterOptions | None, out: str | None) -> None:

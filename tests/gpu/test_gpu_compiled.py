@@ -1,0 +1,25 @@
+"""Functions that were written for NumPy run on GPU arrays once they are compiled, with their bits on the host."""
+
+import gpus
+import pytest
+from mpi4py import MPI
+from support.compiled_cases import FUNCTIONS, MAIN, check_bits, name_of, write_functions
+
+pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("known_awareness")]
+SAMPLE = ("lopsided", "rank_order")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return write_functions(MPI.COMM_WORLD, tmp_path_factory.mktemp("functions"))
+
+
+@pytest.mark.parametrize("path", gpus.PATHS)
+@pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.gpu_sample] * (case in SAMPLE)) for case in (*MAIN, *FUNCTIONS)]
+)
+def test_a_plan_has_the_bits_of_its_function(comm, folder, case, path):
+    if case == "swing" and comm.size.bit_count() > 1:
+        pytest.skip("Swing needs a power of two of ranks")
+    for count in (3, 3001):
+        check_bits(comm, name_of(case, folder), count, put=gpus.cupy.array, get=gpus.cupy.asnumpy, path=path)
