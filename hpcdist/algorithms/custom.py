@@ -34,8 +34,8 @@ COMPILED = "compiled:"  # precedes such code, if its steps are to run on the eng
 MAIN = ("ring", "halving_doubling", "binary_blocks")
 EXPLICIT_MAIN = tuple(EXPLICIT + name for name in MAIN)
 ONLY_WHERE = (
-    "runs only in hpcdist sweep, hpcdist train and DistributedOptimizer; elsewhere, call the function itself, or give "
-    "compiled: in place of explicit: to hpcdist.plan or hpcdist simulate"
+    "runs only in hpcdist sweep, hpcdist train and DistributedOptimizer; elsewhere, call the function itself. "
+    "Plans and hpcdist simulate take it with compiled: in place of explicit:"
 )
 ONLY_PLANS = "is compiled for one length, so use it in hpcdist.plan, a sweep or training"
 ALLOW_CODE = "HPCDIST_ALLOW_CODE"  # comma-separated FILE.py:FUNCTION names that selection tables may use

@@ -238,15 +238,14 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     names = names or (*algorithms.ALLREDUCE, *radix.CANDIDATES, *in_memory, REPRODUCIBLE)
     variants = [f"{REPRODUCIBLE}:{variant}" for variant in VARIANTS]
     names = tuple(each for name in names for each in (variants if name == REPRODUCIBLE else [name]))
-    names = tuple(map(custom.as_explicit, names))
-    schedules = [name for name in names if not custom.is_explicit(name)]
+    schedules = [name for name in names if not custom.is_code(name)]
     supported = {name: [size for size in asked if custom.is_supported(name, size)] for name in schedules}
     for name, sizes in supported.items():
         if not sizes:
             raise custom.source_of(name, asked[0]).error(f"the algorithm supports none of the rank counts -n {ranks}")
         limits.check_verify(_builder(name, _topology(max(sizes), ranks_per_node, None)), sizes, cost.MAX_TRANSFERS)
     for name in names:
-        if custom.is_explicit(name):
+        if custom.is_code(name):
             _verify_explicit(name, asked, ranks, ranks_per_node)
             continue
         begun, checked, canonical, sizes = time.perf_counter(), 0, [], supported[name]
@@ -274,7 +273,11 @@ def _counted(sizes: list[int], asked: list[int], written: str) -> str:
 
 def _verify_explicit(name: str, sizes: list[int], written: str, ranks_per_node: int | None) -> None:
     begun = time.perf_counter()
-    supported, unreached, lines = verify_function(name, sizes, ranks_per_node)
+    supported, unreached, lines = verify_function(custom.as_explicit(name), sizes, ranks_per_node)
+    if custom.is_compiled(name):
+        for size in supported:
+            schedule_of(name, _topology(size, ranks_per_node, None) or (0,) * size, SHOWN_LENGTH + 1)
+        lines.append(f"it compiles for {SHOWN_LENGTH + 1} elements")
     took = time.perf_counter() - begun
     how = "verified in part" if unreached else "verified"
     click.echo(printable(f"{name}: {how} for {_counted(supported, sizes, written)}, in {took:.1f} s"))

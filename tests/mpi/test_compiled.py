@@ -7,6 +7,7 @@ from support.compiled_cases import FUNCTIONS, MAIN, check_bits, name_of, write_f
 
 import hpcdist
 from hpcdist.functions.simulated import process
+from hpcdist.util.user_code import load_function
 
 pytestmark = pytest.mark.mpi
 WORLD = MPI.COMM_WORLD
@@ -77,6 +78,21 @@ def test_a_refusal_reaches_all_ranks(comm, folder):
         hpcdist.plan(comm, np.ones(64, "f4"), algorithm=f"compiled:{folder}/clean.py:allreduce")
     with pytest.raises(hpcdist.ArgumentError, match="cannot be read"):
         hpcdist.plan(comm, np.ones(64, "f4"), algorithm=f"compiled:{folder}/absent.py:allreduce")
+
+
+def test_a_setting_of_the_program_is_not_ignored(comm, folder, monkeypatch):
+    if comm.rank == 0:
+        text = FUNCTIONS["lopsided"].replace("[4, 8]", "[int(os.environ.get('CUT', allreduce.cut))]")
+        (folder / "tunable.py").write_text(f"import os\n{text}\nallreduce.cut = 0\n")
+    comm.Barrier()
+    name = f"{folder}/tunable.py:allreduce"
+    check_bits(comm, name, 1001)
+    load_function(name).cut = 500
+    if comm.size > 2:
+        with pytest.raises(hpcdist.ArgumentError, match="gives other bits than where its file is imported anew"):
+            hpcdist.plan(comm, np.ones(1001, "f4"), algorithm=f"compiled:{name}")
+    monkeypatch.setenv("CUT", "300")
+    check_bits(comm, name, 1001)
 
 
 @pytest.mark.parametrize("case", ["ring", "sendrecv"])

@@ -83,6 +83,7 @@ def _require_no_fault(name: str, job: Job, length: int, fault: Fault | None) -> 
         raise ValueError(fault.lines[0])
     if fault and fault.kind != "rounding":
         first, *others = fault.lines
+        others += ["no send is buffered here, as none need be"] if fault.kind == "deadlock" else []
         heading = f"{name} is wrong on {plural(len(job.world.ranks), 'rank')}, with {length} elements: {first}"
         raise ScheduleError(printable_lines(heading, *(f"    {line}" for line in others)))
 
@@ -195,15 +196,17 @@ def _repetitions(job: Job) -> Iterator[int]:
 
 
 def _state_of(job: Job) -> Iterator[object]:
-    """Yield the numbers and texts that can be reached from the variables of the user's modules and communicators."""
+    """Yield the integers and texts that can be reached from the variables of the user's modules and communicators."""
     pending: list[Any] = [*map(vars, job.comms)]
     pending += [vars(module) for rank in job.world.ranks for module in rank.modules.modules.values()]
     own_modules = {name for rank in job.world.ranks for name in rank.modules.modules}
     seen = set()
     while pending:
         item = pending.pop()
-        if isinstance(item, int | float | str | bytes | np.generic | itertools.count):
+        if isinstance(item, int | str | bytes | np.integer | itertools.count):
             yield repr(item)
+        elif isinstance(item, float):  # probably a measured time
+            yield None
         elif isinstance(item, np.ndarray):
             yield None if memory_of(item) else item.tobytes()
         elif id(item) not in seen and not isinstance(item, ModuleType):

@@ -13,6 +13,7 @@ from hpcdist.functions.simulated.buffers import Region, elements_of, require_pre
 from hpcdist.functions.simulated.datatypes import Datatype
 from hpcdist.functions.simulated.handles import Handle, MpiError
 from hpcdist.functions.simulated.stubs import Imitation, require_simulated
+from hpcdist.functions.simulated.traced_memory import memory_of
 from hpcdist.functions.simulated.world import unsupported
 
 OWN = "an operator of its own"
@@ -73,6 +74,9 @@ class Op(Handle):
     def Reduce_local(self, inbuf: Any, inoutbuf: Any) -> None:
         """See `MPI.Op.Reduce_local`."""
         terms, total = terms_and_target(inbuf, inoutbuf)
+        if self is SUM and memory_of(inbuf) and memory_of(inoutbuf):  # their class traces the addition
+            inoutbuf += inbuf
+            return
         total[...] = Reduction(self, inbuf, terms.dtype).combine(terms, total)
 
 

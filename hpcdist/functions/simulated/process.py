@@ -68,7 +68,7 @@ def schedule_of(name: str, nodes: Sequence[int], length: int) -> Recovered:
 def compiled(name: str, nodes: tuple[int, ...], length: int, dtype: str, on_gpu: bool) -> Recovered:
     """Return the schedule with the bits of the function `name`, for one buffer. It raises what `schedule_of` raises."""
     file = named_file(check_explicit(name).removeprefix(COMPILED).rpartition(":")[0])
-    version = (file.resolve(), file.stat().st_mtime_ns) if file.is_file() else None
+    version = (file.resolve(), file.stat().st_mtime_ns, *os.environ.items()) if file.is_file() else None
     return _compiled(name, version, nodes, length, dtype, on_gpu)
 
 
@@ -103,7 +103,7 @@ def _why_it_ended(code: int, errors: str) -> str:
     if "Segmentation fault" in errors:
         frames = re.findall(r'File "(.+)", line (\d+)', errors.partition("Current thread")[2].partition("\n\n")[0])
         place = next((f" at {shortened(file)}:{line}" for file, line in frames if is_users_file(file)), "")
-        return f"it uses the array's memory{place} in a way that cannot be followed"
+        return f"it uses the array's memory{place} in a way that cannot be followed; use slices, copies and +"
     if "Timeout (" in errors:  # from faulthandler, which lists all threads, in no useful order
         frames = re.findall(r'most recent call first\):\n  File "(.+)", line (\d+)', errors)
         return "it does not end" + next((f", at {file}:{line}" for file, line in frames if is_users_file(file)), "")

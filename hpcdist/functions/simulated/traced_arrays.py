@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from hpcdist.functions.places import is_users_file, place_in
 from hpcdist.functions.simulated import modules
 from hpcdist.functions.simulated.modules import DeviceArray
-from hpcdist.functions.simulated.traced_memory import ZERO, Memory, Run, Slices, addresses_of, memory_of
+from hpcdist.functions.simulated.traced_memory import ZERO, Memory, Run, Slices, addresses_of, memory_of, refuse
 from hpcdist.functions.simulated.tracing import Tracer
 
 # NumPy builds these from views, and from operations that `Traced` has.
@@ -25,6 +25,7 @@ COMPOSED = {
     *("shape", "size", "ndim", "result_type", "iscomplexobj", "may_share_memory", "shares_memory"),
 }
 GATHERING = {"take", "tile", "repeat", "delete", "resize"}  # these only pick elements of their first argument
+UNROLLED = 8  # terms, from which NumPy adds a single column in pairs
 READING = ("item", "tobytes", "round", "__bool__", "__float__", "__int__", "__repr__", "__str__", "__format__")
 
 
@@ -86,6 +87,11 @@ class Traced(np.ndarray):
         """See `np.ndarray.flatten`."""
         return self.copy().ravel(order)
 
+    @property
+    def flat(self) -> Any:
+        """See `np.ndarray.flat`."""
+        return self.ravel() if self.flags.c_contiguous else refuse("uses `flat` on a strided array")
+
     def fill(self, value: Any) -> None:
         """See `np.ndarray.fill`."""
         self[...] = value
@@ -114,7 +120,8 @@ class Traced(np.ndarray):
         elif ufunc is np.add and method == "reduce" and self._adds_rows(**keywords):
             total = functools.reduce(self._sum, self, np.zeros((), self.dtype))  # NumPy too begins with zero
         else:
-            total = _untraced(f"applies {ufunc.__name__} to the values", getattr(ufunc, method), inputs, keywords)
+            how = f" with {', '.join(f'{key}={value}' for key, value in keywords.items()):.80}" if keywords else ""
+            total = _untraced(f"applies {ufunc.__name__} to the values{how}", getattr(ufunc, method), inputs, keywords)
         if out is None:
             return total
         if not isinstance(out, Traced):
@@ -131,7 +138,10 @@ class Traced(np.ndarray):
     def _adds_rows(self, axis: Any = 0, dtype: Any = None, where: Any = True, **others: Any) -> bool:
         """Return whether a reduction with these arguments adds one row after the other."""
         is_plain = where is True and dtype in (None, self.dtype) and not any(others.values())
-        return axis == 0 and is_plain and self.ndim > 1 and self.flags.c_contiguous
+        is_in_order = (
+            self.shape[:1] != (self.size,) or not self.size or (self.size < UNROLLED and self.dtype.char in "fd")
+        )
+        return axis == 0 and is_plain and is_in_order and self.ndim > 1 and self.flags.c_contiguous
 
     def __array_function__(self, func: Any, types: Any, args: Any, kwargs: Any) -> Any:
         name = func.__name__
@@ -142,7 +152,10 @@ class Traced(np.ndarray):
             picked = self._gathered(np.asarray(func(addresses_of(self), *args[1:], **kwargs)))
             return picked if out is None else _copyto(out, picked)
         result = FUNCTIONS[name](*args, **kwargs) if name in FUNCTIONS else NotImplemented
-        return _untraced(f"passes the values to {name}", func, args, kwargs) if result is NotImplemented else result
+        how = ", with an axis or option that is not followed," if name in FUNCTIONS else ""
+        return (
+            _untraced(f"passes the values to {name}{how}", func, args, kwargs) if result is NotImplemented else result
+        )
 
 
 class TracedOnDevice(Traced, DeviceArray):
@@ -171,7 +184,7 @@ def _unpickled(ticket: int, shape: Any, dtype: np.dtype, kind: type[Traced]) -> 
 
 def _own_slices(array: NDArray) -> Slices:
     slices = Slices.of(array)
-    if array.dtype != slices.memory.dtype and array.dtype != np.uint8:
+    if array.dtype != slices.memory.dtype:
         Tracer.running.object(f"views the values as {array.dtype}")
     return slices
 
@@ -294,6 +307,7 @@ def _for_users(usual: Callable[..., Any], traced: Callable[..., Any], needs_trac
 def following() -> Iterator[None]:
     """Within the block, those of NumPy's functions keep the trace too that do not ask an array's class."""
     conversions = {"array": _array, "asarray": functools.partial(_array, copy=False), "ascontiguousarray": _contiguous}
+    conversions["sum"] = lambda given, *arguments, **keywords: _stacked(given).sum(*arguments, **keywords)
     traced: dict[str, Any] = {"empty": _allocator(False), "zeros": _allocator(True), **conversions}
     usual = {name: getattr(np, name) for name in traced}
     vars(np).update({name: _for_users(usual[name], traced[name], name in conversions) for name in traced})

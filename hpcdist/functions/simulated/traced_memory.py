@@ -141,7 +141,7 @@ def refuse(what: str) -> NoReturn:
 
 def refuse_collective(call: str) -> NoReturn:
     """End the call, because the user's present line passes the values to a collective."""
-    give_no_verdict(f"the messages of its {call} at {place_in(sys._getframe())} are MPI's own")
+    give_no_verdict(f"the messages of its {call} at {place_in(sys._getframe())} are MPI's own; use sends and receives")
 
 
 def require_few(slices: int) -> None:

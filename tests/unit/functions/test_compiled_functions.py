@@ -94,6 +94,26 @@ def test_so_is_one_without_a_fixed_schedule(text, size, reason):
         compiled(text, size)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        HEAD + ALL_AT_ONCE.replace("SUM", "np.sum(list(terms), axis=0)"),
+        STYLES["sendrecv"].replace("target += incoming", "MPI.SUM.Reduce_local(incoming, target)"),
+        STYLES["sendrecv"].replace("target[:] = incoming", "target.flat[:] = np.ascontiguousarray(incoming)"),
+        STYLES["sendrecv"].replace("target += incoming", "for i, x in enumerate(incoming): target[i] += x"),
+    ],
+    ids=["sum", "operator", "flat", "loop"],
+)
+def test_other_spellings_compile(text):
+    assert compiled(text, length=103).starts.tolist() == [0, 26, 52, 78, 103]
+
+
+def test_verify_also_compiles():
+    Path("mine.py").write_text(STYLES["collectives"])
+    assert "are MPI's own" in cli_output(main, "verify", NAME, "-n", 2, code=2)
+    assert "it compiles" in cli_output(main, "verify", "compiled:ring", "-n", 2)
+
+
 def test_too_many_slices_are_refused():
     with pytest.raises(ValueError, match=r"more than 16,384 separate slices at mine\.py:14"):
         compiled(STYLES["strided"], 2, 100_000)
