@@ -19,7 +19,8 @@ def folder(tmp_path_factory):
     "case", [pytest.param(case, marks=[pytest.mark.gpu_sample] * (case in SAMPLE)) for case in (*MAIN, *FUNCTIONS)]
 )
 def test_a_plan_has_the_bits_of_its_function(comm, folder, case, path):
-    if case == "swing" and comm.size.bit_count() > 1:
-        pytest.skip("Swing needs a power of two of ranks")
-    for count in (3, 3001):
-        check_bits(comm, name_of(case, folder), count, put=gpus.cupy.array, get=gpus.cupy.asnumpy, path=path)
+    ranks = 1 << (comm.size.bit_length() - 1) if case == "swing" else comm.size
+    team = comm.Split(comm.rank < ranks)
+    for count in (3, 3001) if comm.rank < ranks else ():
+        check_bits(team, name_of(case, folder), count, put=gpus.cupy.array, get=gpus.cupy.asnumpy, path=path)
+    team.Free()

@@ -30,9 +30,10 @@ def main() -> None:
     with open(os.dup(1), "wb") as reply, open(os.devnull, "w") as null:
         os.dup2(null.fileno(), 1)  # the function runs hundreds of times, and may print each time
         warnings.simplefilter("ignore")
-        libc = ctypes.CDLL(None)
-        libc.signal(signal.SIGSEGV, libc._exit)  # an access to traced memory is no reason for a core dump
-        faulthandler.enable()
+        if action != "verify":  # an access to traced memory needs its line, and no core dump
+            libc = ctypes.CDLL(None)
+            libc.signal(signal.SIGSEGV, libc._exit)
+            faulthandler.enable()
         modules.install()
         result: tuple[object, object]
         try:

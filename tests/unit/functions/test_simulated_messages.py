@@ -233,11 +233,10 @@ def allreduce(comm, buffer):
 """
 
 
-def test_swing_with_indexed_types_gets_a_true_verdict_and_no_wrong_steps(tmp_path):
+def test_swing_with_indexed_types_gets_a_true_verdict_and_its_steps(tmp_path):
     (tmp_path / "right.py").write_text(SWING.format(order="reversed"))
     (tmp_path / "wrong.py").write_text(SWING.format(order="list"))
     assert verify_function(f"explicit:{tmp_path}/right.py:allreduce", [4])
     with pytest.raises(ScheduleError, match="wrong sum"):
         verify_function(f"explicit:{tmp_path}/wrong.py:allreduce", [4])
-    with pytest.raises(ValueError, match="has a datatype with gaps"):
-        schedule_of(f"explicit:{tmp_path}/right.py:allreduce", [0] * 4, 1024)
+    assert len(schedule_of(f"explicit:{tmp_path}/right.py:allreduce", [0] * 4, 1024).messages.steps) == 4
