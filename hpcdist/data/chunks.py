@@ -1,4 +1,4 @@
-"""How HDF5 stores an array, and reading its rows in order so that each chunk is decompressed once.
+"""How HDF5 stores an array, and reading its rows: scattered, or in order so that each chunk is decompressed once.
 
 A band is the rows that share their chunks. With h5py's default chunks, a band has a 16th to a 128th of the array.
 """
@@ -24,6 +24,8 @@ import h5py
 import numpy as np
 from numpy.typing import NDArray
 
+from hpcdist.checkpoint.reader import read_at
+from hpcdist.kernels.host_loops import loops_for
 from hpcdist.util.storage import NO_SPACE, is_transient
 
 LONG_READ = 4 << 10  # bytes from which a system call or a chunk costs less than its contents
@@ -31,6 +33,8 @@ LARGEST_BAND = 384 << 20  # bytes in memory; a larger band passes through a temp
 SOURCE_CACHES = 256 << 20  # bytes of cached chunks, for all sources of a virtual dataset together
 MOST_NEIGHBOURS = 8  # samples that may be decompressed for each one that is used
 SOURCE_SLOTS = 521  # of each source's cache; HDF5's default
+LONG_ROW = 1 << 10  # bytes from which samples are read one by one
+LONGEST_SPAN = 16 << 20  # bytes of short rows that are read at once, with the unwanted ones between them
 
 Selection = tuple[slice, ...]
 
@@ -162,6 +166,51 @@ def require_filters(array: h5py.Dataset, chunking: Chunking) -> None:
             f"{array.file.filename}: {array.name[1:]} needs the HDF5 filter {missing[0]} ({name.split(';')[0]}), which "
             "is not installed; `pip install hdf5plugin` adds the common ones, and HDF5_PLUGIN_PATH any other"
         ) from None
+
+
+class ScatteredRows:
+    """Reads any rows of an array while its file stays open. A contiguous array is read without HDF5 and the GIL."""
+
+    def __init__(self, array: h5py.Dataset) -> None:
+        self.array = array
+        self._shape = array.shape
+        self._dtype = array.dtype
+        self._row_bytes = array.dtype.itemsize * math.prod(array.shape[1:])
+        self._has_short_rows = not array.chunks and self._row_bytes < LONG_ROW
+        file = array.file.id
+        is_raw = (
+            file.get_access_plist().get_driver() == h5py.h5fd.LOG  # that of `open_hdf5`, which has a descriptor
+            and (0 if array.chunks else array.id.get_storage_size()) == array.nbytes  # counting chunks is slow
+            and array.id.get_type() == h5py.h5t.py_create(array.dtype)  # otherwise HDF5 converts the values
+        )
+        self._offset = array.id.get_offset() if is_raw else None
+        self._descriptor = file.get_vfd_handle() if is_raw else -1
+
+    def take(self, rows: NDArray) -> NDArray:
+        """Return the distinct `rows`, of which there is at least one."""
+        first = int(rows.min())
+        stop = int(rows.max()) + 1
+        if first < 0 or stop > self._shape[0]:
+            raise IndexError(f"rows {first} to {stop - 1} are not all among the {self._shape[0]} of {self.array.name}")
+        is_dense = (stop - first) * self._row_bytes <= min(LONGEST_SPAN, LONG_READ * len(rows))
+        if stop - first == len(rows) or (self._has_short_rows and is_dense):
+            return self.array[first:stop][rows - first]
+        values = np.empty((len(rows), *self._shape[1:]), self._dtype)
+        if self._offset is None:
+            order = np.argsort(rows)  # HDF5 needs increasing indices
+            values[order] = self.array[rows[order]] if self._has_short_rows else self._in_runs(rows[order])
+            return values
+        offsets = self._offset + self._row_bytes * rows.astype(np.int64, copy=False)
+        done = loops.read_rows(self._descriptor, offsets, values) if (loops := loops_for()) else 0
+        for row in range(done, len(rows)):  # this also reports the error at which the C loop has stopped
+            if read_at(self._descriptor, offsets[row], values[row : row + 1].reshape(-1).view(np.uint8)):
+                raise OSError(f"the file ends within {self.array.name}")
+        return values
+
+    def _in_runs(self, rows: NDArray) -> NDArray:
+        """Read the increasing `rows`. For chunks or long rows, one selection takes HDF5 far longer than its runs."""
+        runs = np.split(rows, np.flatnonzero(np.diff(rows) > 1) + 1)
+        return np.concatenate([self.array[run[0] : run[-1] + 1] for run in runs])
 
 
 class RowReader:

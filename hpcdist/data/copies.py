@@ -16,6 +16,7 @@ from hpcdist.checkpoint.fence import acquired
 from hpcdist.data import importing
 from hpcdist.data.files import COPY_NAME
 from hpcdist.data.importing import Contents
+from hpcdist.data.validation import CopiedSamples
 from hpcdist.util.atomic_files import DIGITS
 from hpcdist.util.caches import why_unwritable
 from hpcdist.util.shutdown import CLEANUPS
@@ -65,12 +66,13 @@ class Copy:
         self._delete_file()  # of an attempt that met an outage
         if 2 * nbytes > (free := shutil.disk_usage(folder).free):  # the checkpoints may need the same space
             raise NoCopyError(f"a copy takes {format_bytes(nbytes)} of the {format_bytes(free)} free in {folder}")
+        self.samples = CopiedSamples(contents.arrays)
         try:
             self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
             with suppress(OSError):  # without locks, no other launch can take the file for abandoned either
                 acquired(self._descriptor, folder)
             with open(self._descriptor, "wb", closefd=False) as file:
-                importing.write_to(file, contents, f"copying the samples to {folder}", may_stop=True)
+                importing.write_to(file, contents, f"copying the samples to {folder}", self.samples)
             return os.fsync(self._descriptor)  # other nodes read it next, and NFS reports a full quota only here
         except OSError as error:
             if error.errno not in (*NO_SPACE, errno.EFBIG, errno.ENOENT):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,7 @@ from hpcdist.data.dataset import CACHE, Dataset, import_command
 from hpcdist.data.imported import ImportedDataset
 from hpcdist.data.importing import Contents
 from hpcdist.data.tables.table_options import TableOptions
+from hpcdist.data.validation import validate_blocks
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
@@ -55,6 +57,7 @@ def read_from_copy(comm: MPI.Intracomm, data: Dataset, folder: Path, check_folde
         return
     _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
     on_all(comm, lambda: data.read_from(copy.path))
+    _finish_check(comm, copy, data)
 
 
 def open_imported(
@@ -74,11 +77,11 @@ def open_imported(
         harm = f"{IMPORTED}, so each sample is imported whenever it is read, which is slow"
         _do_without_copy(comm, data, lambda: harm, str(error))
         return data
-    try:
-        data = on_all(comm, lambda: ImportedDataset(source, options, copy.path))
-    except BaseException:
-        copy.remove()
-        raise
+    with ExitStack() as on_error:
+        on_error.callback(copy.remove)
+        data = on_error.enter_context(on_all(comm, lambda: ImportedDataset(source, options, copy.path)))
+        _finish_check(comm, copy, data)
+        on_error.pop_all()
     _hand_over(comm, copy, data, IMPORTED)
     return data
 
@@ -121,6 +124,11 @@ def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path
         copy.remove()
         raise
     return copy
+
+
+def _finish_check(comm: MPI.Intracomm, copy: Copy, data: Dataset) -> None:
+    """Set `data.found`. Rank 0 has checked the samples while it wrote `copy`, and now adds their labels. Collective."""
+    data.found = tuple(on_root(comm, lambda: validate_blocks(data, data.blocks(), copied=copy.samples)))
 
 
 def _hand_over(comm: MPI.Intracomm, copy: Copy, data: Dataset, reason: str) -> None:

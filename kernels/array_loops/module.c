@@ -151,6 +151,24 @@ static PyObject *py_sum_rows(PyObject *Py_UNUSED(module), PyObject *args) {
     return run_rows(sum_rows, job, "(y*y*y*y*)", parts);
 }
 
+/* Fill the rows of `out` from their offsets in a file. Return the number of rows before an error or a short read. */
+static PyObject *py_read_rows(PyObject *Py_UNUSED(module), PyObject *args) {
+    BUFFER offsets = {0}, out = {0};
+    int descriptor = 0;
+    if (!PyArg_ParseTuple(args, "iy*w*", &descriptor, &offsets, &out) ||
+        !holds(&offsets, "offsets", 1, sizeof(int64_t))) {
+        return NULL;
+    }
+    const int64_t *starts = offsets.buf;
+    size_t count = length(&offsets, sizeof(int64_t)), width = (size_t)out.len / count, done = 0;
+    PyThreadState *thread = PyEval_SaveThread();
+    while (done < count && pread(descriptor, (char *)out.buf + done * width, width, starts[done]) == (ssize_t)width) {
+        done++;
+    }
+    PyEval_RestoreThread(thread);
+    return PyLong_FromSize_t(done);
+}
+
 /* --- Averages --- */
 
 static PyObject *run_average(void (*loop)(Average), const char *format, PyObject *args) {
@@ -208,23 +226,12 @@ ENTRY(narrow, run_average, "iy*w*i")
 #define METHOD(name) {#name, py_##name, METH_VARARGS, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(pack),
-    METHOD(unpack),
-    METHOD(largest),
-    METHOD(to_levels),
-    METHOD(from_levels),
-    METHOD(to_signs),
-    METHOD(from_signs),
-    METHOD(spread_rows),
-    METHOD(sum_rows),
-    METHOD(widen),
-    METHOD(narrow),
-    METHOD(add_exactly),
-    METHOD(update),
-    METHOD(sum_squares),
-    METHOD(pack_layers),
-    METHOD(unpack_layers),
-    {0},
+    METHOD(pack),        METHOD(unpack),        METHOD(largest),
+    METHOD(to_levels),   METHOD(from_levels),   METHOD(to_signs),
+    METHOD(from_signs),  METHOD(spread_rows),   METHOD(sum_rows),
+    METHOD(read_rows),   METHOD(widen),         METHOD(narrow),
+    METHOD(add_exactly), METHOD(update),        METHOD(sum_squares),
+    METHOD(pack_layers), METHOD(unpack_layers), {0},
 };
 
 static PyModuleDef definition = {

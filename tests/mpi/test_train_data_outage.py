@@ -6,7 +6,8 @@ import pytest
 from mpi4py import MPI
 from support.training import own_code, train
 
-from hpcdist.data import dataset, prefetch
+from hpcdist.data import prefetch
+from hpcdist.data.chunks import ScatteredRows
 from hpcdist.errors import AgreedError
 from hpcdist.train.step import accuracy
 
@@ -25,18 +26,19 @@ def fail_and_resume(shared, monkeypatch, split, settings):
     settings = {"data": "digits", "model": "softmax", "batch": 128, "epochs": 2, "warmup": 2} | settings
     monkeypatch.setattr(prefetch, "SMALL", 0)
     monkeypatch.setattr(accuracy, "KEPT_BYTES", 0)
-    rows_of = dataset._rows_of
+    take = ScatteredRows.take
     reads = []
 
-    def failing(array, rows):
+    def failing(reader, rows):
+        array = reader.array
         reads.append(array.name)
         is_training = reads.count("/train/x") > 13  # the checks at the start read some batches
         if is_training and array.name == f"/{split}/x" and COMM.rank == COMM.size - 1:
             raise OSError(errno.EIO, "file read failed")
-        return rows_of(array, rows)
+        return take(reader, rows)
 
     with monkeypatch.context() as patch:
-        patch.setattr(dataset, "_rows_of", failing)
+        patch.setattr(ScatteredRows, "take", failing)
         with pytest.raises(AgreedError, match=r"samples of .* cannot be read: \[Errno 5\].* is saved"):
             train(shared / "run", **settings)
     return train(shared / "run", resume="auto", **settings), train(shared / "whole", **settings)

@@ -23,6 +23,7 @@ import h5py
 
 from hpcdist.cli.main import main as hpcdist
 from hpcdist.data import prefetch
+from hpcdist.data.chunks import ScatteredRows
 from hpcdist.train.step import accuracy
 from hpcdist.util.atomic_files import write_text
 from hpcdist.util.watchdog import current_frames
@@ -48,6 +49,7 @@ ACCESSES = {
     io: "open",
     os: "open close pread preadv write pwrite fsync stat listdir scandir mkdir rmdir link unlink rename replace utime",
     fcntl: "fcntl",
+    ScatteredRows: "take",  # its reads are in C
     h5py.File: "close",
     h5py.Group: "__getitem__ create_dataset",
     h5py.Dataset: "__getitem__ __setitem__ read_direct write_direct",
@@ -92,7 +94,7 @@ class Accesses:
         return wrapper
 
     def _is_shared(self, target):
-        if isinstance(target, h5py.HLObject):
+        if isinstance(target, h5py.HLObject | ScatteredRows):
             return True
         if isinstance(target, int):
             target = os.readlink(f"/proc/self/fd/{target}")

@@ -146,7 +146,7 @@ def test_a_change_fails_the_copy_and_the_import(monkeypatch, line, names):
 
 
 def test_a_run_saves_and_stops_and_continues_if_the_contents_are_the_same(monkeypatch):
-    monkeypatch.setattr(prefetch, "_keep_if_small", lambda data: None)
+    monkeypatch.setattr(prefetch, "_keep_if_small", lambda *arguments: False)
     write()
     hpcdist(f"{TRAIN} --out calm")
     log = Reporter.log

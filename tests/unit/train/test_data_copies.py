@@ -326,3 +326,45 @@ def test_a_stop_request_ends_the_copying(monkeypatch, names):
     monkeypatch.setattr(importing, "blocks_by_name", stopping)
     assert "stopped before training" in train(code=85)
     assert not Path("run").exists()
+
+
+def bytes_read():
+    return int(Path("/proc/self/io").read_text().split()[1])
+
+
+@each_naming
+def test_a_launch_reads_its_file_once_for_the_copy_and_the_check_and_once_for_an_epoch(monkeypatch, names):
+    for name, value in {"dataset.BLOCK": 700_000, "source.BLOCK": 300_000, "dataset.REPRESENTATIVE": 1}.items():
+        monkeypatch.setattr(f"hpcdist.data.{name}", value)
+    monkeypatch.setattr("hpcdist.data.chunks.LARGEST_BAND", 1 << 30)
+    x = np.random.default_rng(0).normal(size=(2000, 2048)).astype("f4")
+    with h5py.File("data.h5", "w") as file:
+        for split, rows in ("train", x), ("test", x[:10]):
+            file.create_dataset(names.format(split=split, name="x"), data=rows, chunks=(10, 512), fletcher32=True)
+            file[names.format(split=split, name="y")] = np.arange(len(rows)) % 2
+    config = Config(data="data.h5")
+    with open_data(MPI.COMM_SELF, config) as uncopied:  # this also imports the modules
+        digest = uncopied.digest
+    before = bytes_read()
+    with open_data(MPI.COMM_SELF, config, copy_folder=Path("run")) as data:
+        assert data.copy
+        assert data.digest == digest
+        for rows in np.split(np.random.default_rng(0).permutation(len(x)), 20):
+            data.read("train", rows)
+    assert 2 <= (bytes_read() - before) / x.nbytes < 2.2
+
+
+@pytest.mark.parametrize(
+    ("names", "name", "place", "value", "finding"),
+    [
+        (OWN, "train/x", (433, 1, 2, 0), np.nan, "train/x[433, 1, 2, 0] is nan"),
+        (OWN, "test/x", (59, 3, 3, 2), np.inf, "test/x[59, 3, 3, 2] is inf"),
+        (OWN, "train/y", 599, -1, "train/y[599] is -1"),
+        (OTHER, "x_train", (433, 1, 2, 0), np.nan, "[433, 1, 2, 0] is nan"),
+    ],
+)
+def test_the_check_during_the_copy_names_a_bad_value(names, name, place, value, finding):
+    with h5py.File(write(names=names, **GZIP), "r+") as file:
+        file[name][place] = value
+    assert finding in train(code=1)
+    assert not stored_copies()
