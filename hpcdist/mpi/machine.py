@@ -8,10 +8,10 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+import mpi4py
 import numpy as np
 from mpi4py import MPI
 
@@ -53,7 +53,7 @@ def describe(comm: MPI.Intracomm, topology: Sequence[int], accelerator: Accelera
         "versions": {
             "python": platform.python_version(),
             "numpy": np.__version__,
-            "mpi4py": version("mpi4py"),
+            "mpi4py": mpi4py.__version__,
             "hpcdist": __version__,
         },
         **gpus,

@@ -5,10 +5,12 @@ This executes the file, so the name must come from the command line or a config 
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -21,6 +23,19 @@ from hpcdist.util.paths import named_file
 from hpcdist.util.storage import patiently, resolved
 
 _torch_seed: list[int] = []  # the latest seed, which PyTorch gets if the user's code imports it later
+_USUAL_THRESHOLDS = gc.get_threshold()
+_RARE = 500_000  # new objects between two garbage collections; more than the imports of a training run create
+
+
+@contextmanager
+def rare_garbage_collection() -> Iterator[None]:
+    """Spare a whole process the searches of its modules for garbage, also at exit, unless it loads the user's code."""
+    gc.set_threshold(_RARE)
+    try:
+        yield
+    finally:
+        if gc.get_threshold()[0] == _RARE:  # a user's object may have a file to flush
+            gc.freeze()
 
 
 def names_code(name: str) -> bool:
@@ -49,6 +64,8 @@ def load_function(name: str) -> Callable[..., Any]:
 @cache
 def _module(path: Path, _changed: int) -> Any:
     """Execute a Python file and return it as a module. Cached per path and modification time."""
+    if gc.get_threshold()[0] == _RARE:  # the user's cycles may hold large arrays
+        gc.set_threshold(*_USUAL_THRESHOLDS)
     name = f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}"
     spec = importlib.util.spec_from_file_location(name, path, loader=SourceFileLoader(name, str(path)))
     assert spec

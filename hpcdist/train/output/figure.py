@@ -14,14 +14,15 @@ from hpcdist.util.atomic_files import replacing
 from hpcdist.util.storage import retried
 
 MOST_POINTS = 10_000  # of a curve; several for each pixel
+MARGINS = {"left": 0.11, "right": 0.98, "bottom": 0.14, "top": 0.9, "wspace": 0.25}  # parts of the figure
 
 
 @retried
 def draw(history: History, path: Path, *, title: str, samples: int) -> None:
     """Plot the log to `path`, whose suffix selects the image format. `samples` is the size of one epoch."""
-    figure = Figure(figsize=(8, 3.4), layout="constrained")
+    figure = Figure(figsize=(8, 3.4))  # a layout engine would draw everything twice
     figure.suptitle(title, parse_math=False)  # a path may hold a $
-    losses, accuracies = figure.subplots(1, 2)
+    losses, accuracies = figure.subplots(1, 2, gridspec_kw=MARGINS)
     epochs = np.cumsum(history.batches) / samples
     loss = np.asarray(history.losses)
     losses.plot(*_outline(epochs, loss), linewidth=0.7, label="batch")
@@ -31,7 +32,10 @@ def draw(history: History, path: Path, *, title: str, samples: int) -> None:
         if found := {epoch: by_split[split] for epoch, by_split in scores.items() if split in by_split}:
             losses.plot([*found], [each.loss for each in found.values()], "o-", label=f"{split} set")
             accuracies.plot([*found], [100 * each.accuracy for each in found.values()], "o-", label=f"{split} set")
-    losses.set(xlabel="epoch", ylabel="loss", yscale="log" if (loss > 0).any() else "linear")
+    losses.set(xlabel="epoch", ylabel="loss")
+    if 0 < 100 * losses.dataLim.minposy < losses.dataLim.ymax:  # at least two powers of ten have a label
+        losses.set_yscale("log", subs=())
+        losses.yaxis.set_major_formatter("{x:g}")  # typesetting an exponent takes as long as the rest of the plot
     accuracies.set(xlabel="epoch", ylabel="accuracy [%]", ylim=(None, 100.5))
     for axes in (losses, accuracies):
         axes.grid(alpha=0.3)
