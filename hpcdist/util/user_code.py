@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import importlib.util
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -25,17 +26,28 @@ from hpcdist.util.storage import patiently, resolved
 _torch_seed: list[int] = []  # the latest seed, which PyTorch gets if the user's code imports it later
 _USUAL_THRESHOLDS = gc.get_threshold()
 _RARE = 500_000  # new objects between two garbage collections; more than the imports of a training run create
+_RARE_SECONDS = 5.0
 
 
 @contextmanager
 def rare_garbage_collection() -> Iterator[None]:
-    """Spare a whole process the searches of its modules for garbage, also at exit, unless it loads the user's code."""
+    """Spare a short process the searches of its modules for garbage, also at exit, unless it loads the user's code."""
     gc.set_threshold(_RARE)
+    ending = threading.Timer(_RARE_SECONDS, usual_garbage_collection)
+    ending.daemon = True
+    ending.start()
     try:
         yield
     finally:
+        ending.cancel()
         if gc.get_threshold()[0] == _RARE:  # a user's object may have a file to flush
             gc.freeze()
+
+
+def usual_garbage_collection() -> None:
+    """End `rare_garbage_collection`, before work whose cycles may hold large arrays."""
+    if gc.get_threshold()[0] == _RARE:
+        gc.set_threshold(*_USUAL_THRESHOLDS)
 
 
 def names_code(name: str) -> bool:
@@ -64,8 +76,7 @@ def load_function(name: str) -> Callable[..., Any]:
 @cache
 def _module(path: Path, _changed: int) -> Any:
     """Execute a Python file and return it as a module. Cached per path and modification time."""
-    if gc.get_threshold()[0] == _RARE:  # the user's cycles may hold large arrays
-        gc.set_threshold(*_USUAL_THRESHOLDS)
+    usual_garbage_collection()
     name = f"hpcdist_own_{xxhash.xxh32_hexdigest(bytes(path))}"
     spec = importlib.util.spec_from_file_location(name, path, loader=SourceFileLoader(name, str(path)))
     assert spec
