@@ -4,7 +4,7 @@
 It trusts the addresses and the programs that it is given.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 class Program:
@@ -57,8 +57,8 @@ class Engine:
     def clear_entries(self) -> None:
         """Remove all entries."""
 
-    def enter(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
-        """Begin and resume a blocking call, or return REFUSED if no entry takes its arguments as they are."""
+    def enter(self, name: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, counts: Any, /) -> int:
+        """Begin and resume a blocking call with `AgreedCounts` or None. Return REFUSED if no entry takes it."""
 
 class Graph:
     """Runs one device graph. Every method but `position` may release the GIL."""
@@ -106,6 +106,12 @@ def add_or_match(no_offer: bytes, left: Any, right: Any, /) -> Any:
 
 def sum_objects(bound: tuple, /, *arguments: Any, **keywords: Any) -> Any:
     """Run a lowercase `allreduce`. `bound` has its Python version, mpi4py's, MPI.SUM, the addition and `no_offer`."""
+
+def hash_members(members: Iterable[Any], /) -> int:
+    """Hash the dtypes, shapes, writability and repeats of contiguous NumPy arrays among scalars, or else return 0."""
+
+def copy_members(arrays: Any, keys: tuple[Any, ...], pack: Any, unpacks: bool, /) -> None:
+    """Copy the contiguous NumPy `arrays` with these `keys` into consecutive ranges of `pack`, or out of them."""
 
 def as_method(function: Callable[..., Any], /) -> Any:
     """Return a descriptor that binds `function` to an instance."""

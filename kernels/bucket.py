@@ -92,10 +92,11 @@ class Bucket:
             self.on.launch("bucket", kernel, self.segments.blocks, (*target_and_source, *tables))
 
 
-def gather(flat: Any, sources: Sequence[int], segments: Segments) -> None:
-    """Pack tensors that are new in each call into `flat`, given their addresses. The caller has checked them."""
+def copy_tensors(direction: str, flat: Any, tensors: Sequence[int], segments: Segments) -> None:
+    """Launch "pack" or "unpack" for tensors that are new in each call, given their addresses, which are not checked."""
     on = segments.on
-    pointers = on.put(np.array(sources, np.uint64))
-    target_and_source = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
+    pointers = on.put(np.array(tensors, np.uint64))
+    flat_and_table = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
+    target_and_source = flat_and_table if direction == "pack" else flat_and_table[::-1]
     tables = segments.offsets, segments.table, segments.tiles
-    on.launch("bucket", f"pack_{flat.itemsize}", segments.blocks, (*target_and_source, *tables))
+    on.launch("bucket", f"{direction}_{flat.itemsize}", segments.blocks, (*target_and_source, *tables))

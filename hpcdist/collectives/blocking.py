@@ -16,10 +16,9 @@ import sys
 from collections.abc import Callable, Hashable, Sequence
 from functools import cached_property, partial
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import numpy as np
-from numpy.typing import NDArray
 
 from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
 from hpcdist.collectives.call_info import (
@@ -30,6 +29,7 @@ from hpcdist.collectives.call_info import (
     why_not_bounced,
     without_order,
 )
+from hpcdist.collectives.counts import AgreedCounts, UnequalCounts, compare_counts
 from hpcdist.collectives.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.collectives.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.collectives.executor.host.executor import Executor
@@ -74,10 +74,7 @@ def _refuse(*_: object) -> int:
 
 def complete(code: int, comm: MPI.Intracomm, *arguments: Any) -> None:
     """Finish a call that compiled code has left with the result `code`. Collective over `comm`."""
-    calls = calls_of(comm)
-    call_arguments = Arguments(*arguments)
-    if not calls.executor.finish(code, call_arguments):
-        calls.resolve(call_arguments)
+    calls_of(comm).complete(code, Arguments(*arguments))
 
 
 def calls_of(comm: MPI.Comm) -> BlockingCalls:
@@ -97,13 +94,6 @@ def calls_of(comm: MPI.Comm) -> BlockingCalls:
 def existing_calls_of(comm: MPI.Comm) -> BlockingCalls | None:
     """Return the state of a communicator's blocking calls, or None if it has made none."""
     return _CALLS.lookup(comm)
-
-
-class _UnequalCounts(NamedTuple):
-    """The elements in the largest chunk of any rank, and what the ranks compare in place of the count."""
-
-    largest: int
-    key: int
 
 
 NOT_ALL_FUSED = "the buffer is a list or dict of arrays, but not on all ranks"
@@ -132,6 +122,7 @@ class BlockingCalls:
         enter: The C engine's method of that name, or a function that refuses every call.
         enter_on_device: `device_entry.Entries.enter`, once there has been a call on device arrays.
         bare_check: The loaded program of `same_call`.
+        packings: What `fusion` keeps of recent lists and dicts: a `Packing` for each form, and `Segments` on a GPU.
     """
 
     @RECORDER.spanning(SETTING_UP)
@@ -162,6 +153,7 @@ class BlockingCalls:
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
         self.bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
         self._entries: set[tuple] = set()
+        self.packings: dict[Hashable, Any] = {}
         self.enter_on_device: Callable[..., bool | None] | None = None
         self._has_read_table = not transport.has_messages  # a table may choose an algorithm that sends them
         self._setup_error: Exception | None = None  # why this rank could not take part in the current call
@@ -182,6 +174,10 @@ class BlockingCalls:
         """The transport, for plans, device arrays and the library's own calls, which only MPI ranks have."""
         assert self.transport.has_messages
         return cast("MpiTransport", self.transport)
+
+    @cached_property
+    def _counts(self) -> UnequalCounts:
+        return UnequalCounts(self.executor, self.programs)
 
     @cached_property
     def plans(self) -> PlanCache:
@@ -225,6 +221,7 @@ class BlockingCalls:
         """Drop the plans, the programs, their scratch memory and the selection table. Collective."""
         self.executor.require_idle()
         self.clear_plans()
+        self.packings.clear()
         if "on_device" in vars(self):
             self.on_device.release()
         self.drop_programs()
@@ -260,6 +257,11 @@ class BlockingCalls:
         if not self.attempt(given):
             self.resolve(given)
 
+    def complete(self, code: int, given: Arguments) -> None:
+        """Like `run`, for a call that `enter` has left with the result `code`."""
+        if not (self.attempt(given) if code == REFUSED else self.executor.finish(code, given)):
+            self.resolve(given)
+
     def repeat_on_device(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any) -> bool:
         """Run a call through the short entry for GPUs. Return False, without communicating, if that cannot take it."""
         ran = self.enter_on_device and self.enter_on_device(collective, buffer, out, op, algorithm)
@@ -271,38 +273,35 @@ class BlockingCalls:
         """Run a call if it is valid, the same on all ranks and needs no new plan. Return whether it ran. Collective."""
         restore_imports()
         self.executor.require_idle()
-        if self.enter_on_device and given.counts is None:
+        counts = None
+        if given.counts is not None or given.out_counts is not None:
+            try:
+                counts = self._counts.agree(given)
+            except InvalidCallError:
+                return self.same_call()
+            if counts is None:
+                return False
+        elif self.enter_on_device:
             ran = self.enter_on_device(given.collective, given.buffer, given.out, given.op, given.algorithm)
             if ran is not None:
                 return ran
-        ran = self._attempt_compiled(given)
-        if ran is not None:
-            return ran
-        with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
-            return self._attempt_validated(given)
+        collective, buffer, out, op, algorithm, root, _, _ = given
+        code = self.enter(collective, as_numpy(buffer), as_numpy(out), op, algorithm, root, counts)
+        if code != REFUSED:
+            return code == DONE or self.executor.finish(code, (given, counts))
+        with on_torch_stream(gpu_of_tensors(buffer, out)):
+            return self._attempt_validated(given, counts)
 
-    def _attempt_validated(self, arguments: Arguments) -> bool:
+    def _attempt_validated(self, arguments: Arguments, counts: AgreedCounts | None) -> bool:
         try:
             call = validated(arguments, self.transport)
         except (InvalidCallError, MemoryError):
             return self.same_call()  # makes the check fail on all ranks, which then raise together in `resolve`
         if isinstance(call, DeviceCall):
-            if call.starts and call.has_own_counts and not self._same_counts(call):
-                return False
             return self.on_device.attempt(call)
         if planned := self._for_plan(call):
             return self.plans.attempt(planned)
-        return self._attempt_program(call, arguments)
-
-    def _attempt_compiled(self, arguments: Arguments) -> bool | None:
-        """Try the compiled entry with NumPy views of the arrays. Return None if it does not take them."""
-        collective, buffer, out, op, algorithm, root, counts, out_counts = arguments
-        if counts is not None or out_counts is not None or not self._entries:
-            return None
-        code = self.enter(collective, as_numpy(buffer), as_numpy(out), op, algorithm, root)
-        if code == REFUSED:
-            return None
-        return code == DONE or self.executor.finish(code, arguments)
+        return self._attempt_program(call, arguments, counts)
 
     def _for_plan(self, call: ValidCall) -> PlannedCall | None:
         """Return the arguments for a bound plan if a call on host arrays needs one, or gains from one."""
@@ -319,28 +318,22 @@ class BlockingCalls:
         algorithm = without_order(call.algorithm, self.transport.size)
         return self._zero_copy and call.collective == "allreduce" and (algorithm == AUTO or is_shared(algorithm))
 
-    def _attempt_program(self, call: ValidCall, arguments: Arguments) -> bool:
+    def _attempt_program(self, call: ValidCall, arguments: Arguments, counts: AgreedCounts | None) -> bool:
         """Run a call on host arrays with the program of its size class. Return whether it ran. Collective."""
         kind = CallKind(call.collective, call.dtype, call.op, call.algorithm, call.root, bool(call.starts))
         self._setup_error = None
         if kind.uses_table and not self._has_table():
             return False
-        counts = _UnequalCounts(0, call.count)
-        padded_count = call.count
-        if call.starts:
-            unequal = self._unequal_counts(call.collective, *call.starts)
-            if unequal is None:
-                return False
-            counts = unequal
-            padded_count = counts.largest * self.transport.size
+        largest, key = counts[2:] if counts else (0, call.count)
+        padded_count = largest * self.transport.size if counts else call.count
         try:
             size_class = self._size_class(kind, padded_count)
-            run_arguments, finish_output = self._prepare_run(call, size_class, counts)
+            run_arguments, finish_output = self._prepare_run(call, size_class, largest, key)
             scratch = size_class.own_scratch()
         except Exception as error:
             self._setup_error = error  # `_agree` reports it to all ranks after the check has failed
             return self.same_call()
-        needs_python = call.starts or size_class.accumulator or size_class.uses_library or scratch is not None
+        needs_python = size_class.accumulator or size_class.uses_library or scratch is not None
         if self.executor.compiled and not (needs_python or RECORDER.nvtx):
             self._add_entry(call, arguments, size_class)
         marked = RECORDER.nvtx and RECORDER.begin_range(size_class.program.title)
@@ -385,7 +378,7 @@ class BlockingCalls:
         return self.programs.get(kind, count)
 
     def _prepare_run(
-        self, call: ValidCall, size_class: SizeClass, counts: _UnequalCounts
+        self, call: ValidCall, size_class: SizeClass, largest: int, key: int
     ) -> tuple[RunArguments, Callable[[], object] | None]:
         """Return the arguments for the executor, and the function that completes the output, if one is needed."""
         if size_class.uses_library:
@@ -395,11 +388,11 @@ class BlockingCalls:
             if track := self.executor.track:
                 title = f"{call.collective} by mpi"
                 library_call = partial(CallSpans(track, title, call.count * call.dtype.itemsize).around, library_call)
-            return RunArguments(key=counts.key), library_call
+            return RunArguments(key=key), library_call
         may_send_input = size_class.accumulator is None
         if may_send_input and is_read_only(call.source) and size_class.program.sends_input(call.target is not None):
             call.source = call.source.view(np.uint8).copy().view(call.source.dtype)  # with any padding bytes
-        run_arguments = call.run_arguments(counts.largest)._replace(key=counts.key)
+        run_arguments = call.run_arguments(largest)._replace(key=key)
         if size_class.accumulator is None:
             return run_arguments, None
         accumulator = np.empty(size_class.accumulator.each * call.count, size_class.accumulator.dtype)
@@ -412,13 +405,14 @@ class BlockingCalls:
     def _add_entry(self, call: ValidCall, arguments: Arguments, size_class: SizeClass) -> None:
         """Let compiled code take further calls of this kind and size class."""
         has_out = arguments.out is not None
+        has_counts = bool(call.starts)
         key = sys.intern(call.collective), call.dtype, arguments.op, arguments.algorithm, call.root, has_out
         try:
-            if (key, size_class.smallest) in self._entries:
+            if (key, has_counts, size_class.smallest) in self._entries:
                 return
         except TypeError:  # a schedule with a list of steps may change
             return
-        self._entries.add((key, size_class.smallest))
+        self._entries.add((key, has_counts, size_class.smallest))
         is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
         # Large shared arrays must come back to Python, which runs a zero-copy plan on them.
         shared_type = Memory if is_large and self._may_be_zero_copy(call) else None
@@ -429,55 +423,16 @@ class BlockingCalls:
             buffer_holds=call.form.buffer,
             out_holds=call.form.out,
             is_in_place=call.form.in_place,
-            is_even=call.form.even,
+            is_even=call.form.even and not has_counts,
             smallest=size_class.smallest,
             largest=size_class.largest,
             rank=self.transport.rank,
             size=self.transport.size,
+            mpi_op=getattr(sys.modules.get("mpi4py.MPI"), call.op.upper(), arguments.op),
+            has_counts=has_counts,
             sends_input=size_class.program.sends_input(call.target is not None),
         )
         self.executor.engine.add_entry(entry)
-
-    # --- unequal counts ---
-
-    def _unequal_counts(self, collective: str, source: NDArray, target: NDArray) -> _UnequalCounts | None:
-        """Describe chunks with the offsets `source` and `target`. Return None if the ranks turn out to disagree.
-
-        Each rank of an all-to-all knows only its own counts, so the ranks first all-gather two numbers: their largest
-        count, and a hash of their counts. The hashes cancel out if every rank expects what its peers send.
-        """
-        sent = np.diff(source)
-        received = np.diff(target)
-        largest = int(max(sent.max(), received.max()))
-        if collective != "alltoall":
-            return _UnequalCounts(largest, identity_of(source.tobytes()))
-        gathered = np.zeros((self.transport.size, 2), np.int64)
-        send_hashes, receive_hashes = self._pair_hashes
-        gathered[self.transport.rank] = largest, np.sum(sent * send_hashes - received * receive_hashes)
-        kind = CallKind("allgather", gathered.dtype, "sum", AUTO, purpose="the counts of an all-to-all")
-        address = address_of(gathered)
-        program = self._size_class(kind, gathered.size).loaded
-        if not self.executor.run(program, RunArguments(address, address, length=gathered.size), gathered):
-            return None
-        largest_counts = gathered[:, 0]
-        hashes = gathered[:, 1]
-        if hashes.sum() != 0:
-            return None
-        return _UnequalCounts(int(largest_counts.max()), 0)
-
-    def _same_counts(self, call: DeviceCall) -> bool:
-        """Return whether each rank of an all-to-all on devices expects what its peers send. Collective."""
-        assert call.starts
-        return self._has_table() and self._unequal_counts(call.collective, *call.starts) is not None
-
-    @cached_property
-    def _pair_hashes(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """An odd number for the pair (this rank, peer), and for the pair (peer, this rank), for each peer."""
-        rank = self.transport.rank
-        peers = range(self.transport.size)
-        send_hashes = np.array([identity_of(rank, peer) | 1 for peer in peers], np.int64)
-        receive_hashes = np.array([identity_of(peer, rank) | 1 for peer in peers], np.int64)
-        return send_hashes, receive_hashes
 
     # --- after a failed check ---
 
@@ -498,22 +453,19 @@ class BlockingCalls:
             self.on_device.run(call)
         elif planned and (has_same_plan or not self._has_program_for(call)):
             self.plans.run(planned)
-        elif not self._attempt_program(call, arguments):
+        elif not self._attempt_program(call, arguments, self._counts.agree(arguments) if call.starts else None):
             self._agree(arguments)  # raises if a rank could not set the program up
             raise AgreedError(
                 f"the ranks made the same {arguments.collective} call, but built different programs for it"
             )
 
-    def agree_on_layout(self, layout: list[tuple[Any, ...]], problem: str | None) -> None:
-        """Raise `ArgumentError` on all ranks unless all pass valid, equal lists or dicts of arrays. Collective.
+    def refuse_layout(self, layout: list[tuple[Any, ...]], problem: str | None) -> NoReturn:
+        """After a failed check of lists or dicts of arrays, raise `ArgumentError` on all ranks. Collective.
 
         Args:
             layout: The key, dtype and shape of each array. A scalar has the dtype None.
             problem: Why this rank's arrays are invalid, if they are.
         """
-        key = MISMATCH if problem else identity_of(layout)
-        if self.same_call(key):
-            return
         # A rank that passes a single array is in `_agree`, and raises only if some rank reports a problem.
         own_report = _Report(None, problem or NOT_ALL_FUSED, layout=layout)
         reports = self.transport.exchange(own_report, "agree on allreduce")
@@ -562,7 +514,7 @@ class BlockingCalls:
             raise agreed from own_error
         compare([report.signature for report in reports])
         if own_report.counts:
-            _compare_counts([report.counts for report in reports])
+            compare_counts([report.counts for report in reports])
         assert call is not None
         return call, reports
 
@@ -605,16 +557,3 @@ def _first_difference(layouts: Sequence[list[tuple[Any, ...]]]) -> str:
             key, dtype, shape = array
             texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}" if dtype else f"{key!r} is a scalar")
     return format_rank_messages(texts)
-
-
-def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:
-    """Raise ArgumentError if a rank of an all-to-all expects another count than its peer sends."""
-    sent = np.array([send_counts for send_counts, _ in counts])
-    expected = np.array([receive_counts for _, receive_counts in counts])
-    mismatches = np.argwhere(sent != expected.T)
-    if len(mismatches):
-        sender, receiver = mismatches[0].tolist()
-        raise ArgumentError(
-            f"the ranks' counts do not match: rank {sender} has counts[{receiver}]={sent[sender, receiver]}, but rank "
-            f"{receiver} has out_counts[{sender}]={expected[receiver, sender]}"
-        )

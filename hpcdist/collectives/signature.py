@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, fields
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -73,8 +74,13 @@ def operator_name(op: Any) -> Any:
         return op
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi and isinstance(op, mpi.Op):
-        return next((name for name in MPI_OPERATORS if op == getattr(mpi, name.upper())), OTHER_MPI_OPERATOR)
+        return _operator_names(mpi).get(op.handle, OTHER_MPI_OPERATOR)
     return ARRAY_AS_OPERATOR if _holds_array(op) else op
+
+
+@cache
+def _operator_names(mpi: Any) -> dict[int, str]:
+    return {getattr(mpi, name.upper()).handle: name for name in MPI_OPERATORS}
 
 
 def _holds_array(value: Any) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcdist.device import accelerator_of
 from hpcdist.device.transfers import like, on_host
-from hpcdist.kernels.bucket import gather
+from hpcdist.kernels.bucket import copy_tensors
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.segments import Segments
 from hpcdist.models.model import views
@@ -166,6 +166,6 @@ class GpuBucket:
         if dtype.kind != "f" and dtype != values.dtype:
             return False
         packed = values if dtype == values.dtype else np.zeros_like(values, dtype)
-        gather(packed, [*map(attrgetter("data.ptr"), arrays)], self._segments)
+        copy_tensors("pack", packed, [*map(attrgetter("data.ptr"), arrays)], self._segments)
         np.multiply(packed, share, out=values, casting="unsafe")
         return True

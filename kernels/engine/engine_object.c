@@ -67,11 +67,18 @@ static PyObject *engine_clear_entries(EngineObject *self, PyObject *Py_UNUSED(un
 }
 
 static PyObject *engine_enter(EngineObject *self, PyObject *const *arguments, Py_ssize_t count) {
-    if (count != ARGUMENTS) {
-        return PyErr_Format(PyExc_TypeError, "enter takes %d arguments", ARGUMENTS);
+    if (count != ARGUMENTS + 1) {
+        return PyErr_Format(PyExc_TypeError, "enter takes %d arguments", ARGUMENTS + 1);
+    }
+    PyObject *given = arguments[ARGUMENTS];
+    Call counts = {0};
+    Py_ssize_t nbytes = 0;
+    if (given != Py_None && !PyArg_ParseTuple(given, "y#y#LK", &counts.starts[SOURCE], &nbytes, &counts.starts[TARGET],
+                                              &nbytes, &counts.largest, &counts.key)) {
+        return NULL;
     }
     Part part;
-    return PyLong_FromLong(enter(&self->entries, &self->runner, arguments, &part));
+    return PyLong_FromLong(enter(&self->entries, &self->runner, arguments, nbytes ? &counts : NULL, &part));
 }
 
 /* --- reports --- */

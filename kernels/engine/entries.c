@@ -7,12 +7,14 @@ struct Entry {
     PyObject *collective;
     PyObject *dtype;
     PyObject *op;
+    PyObject *mpi_op;
     PyObject *algorithm;
     PyObject *root;
     PyObject *program;
     PyObject *shared_type;
     Holds holds[2]; /* `buffer` and `out` */
     bool has_out;
+    bool has_counts;
     bool is_in_place;
     bool is_even;
     bool sends_input;
@@ -26,6 +28,7 @@ static Field entry_fields[] = {
     FIELD(Entry, collective),
     FIELD(Entry, dtype),
     FIELD(Entry, op),
+    FIELD(Entry, mpi_op),
     FIELD(Entry, algorithm),
     FIELD(Entry, root),
     FIELD(Entry, program),
@@ -33,6 +36,7 @@ static Field entry_fields[] = {
     FIELD_AS("buffer_holds", Entry, holds[0]),
     FIELD_AS("out_holds", Entry, holds[1]),
     FIELD(Entry, has_out),
+    FIELD(Entry, has_counts),
     FIELD(Entry, is_in_place),
     FIELD(Entry, is_even),
     FIELD(Entry, sends_input),
@@ -87,8 +91,9 @@ static inline bool has_dtype(PyArrayObject *array, PyArray_Descr *dtype) {
 }
 
 /* Return the length of the whole array if the call is of the entry's kind, and otherwise -1. */
-static inline int64_t count_for(const Entry *entry, PyObject *const *arguments) {
-    if (entry->collective != arguments[COLLECTIVE] || entry->has_out != (arguments[OUT] != Py_None)) {
+static inline int64_t count_for(const Entry *entry, PyObject *const *arguments, const Call *counts) {
+    if (entry->collective != arguments[COLLECTIVE] || entry->has_out != (arguments[OUT] != Py_None) ||
+        entry->has_counts != (counts != NULL)) {
         return -1;
     }
     int64_t count = 0;
@@ -104,9 +109,11 @@ static inline int64_t count_for(const Entry *entry, PyObject *const *arguments) 
         count = has_whole ? count : size_of(array) * (entry->holds[i] == PART ? entry->size : 1);
         has_whole |= entry->holds[i] == WHOLE;
     }
-    bool fits = count >= entry->smallest && count <= entry->largest && is_same(entry->root, arguments[ROOT]) &&
-                is_same(entry->op, arguments[OP]) && is_same(entry->algorithm, arguments[ALGORITHM]);
-    return fits ? count : -1;
+    int64_t padded = counts ? counts->largest * entry->size : count;
+    bool fits = padded >= entry->smallest && padded <= entry->largest && is_same(entry->root, arguments[ROOT]) &&
+                (is_same(entry->op, arguments[OP]) || entry->mpi_op == arguments[OP]) &&
+                is_same(entry->algorithm, arguments[ALGORITHM]);
+    return !fits ? -1 : counts ? counts->starts[SOURCE][entry->size] : count;
 }
 
 static bool is_based_on(PyObject *object, PyObject *type) {
@@ -126,7 +133,7 @@ static inline bool locate(const Entry *entry, int i, PyArrayObject *array, Part 
     }
     call->arrays[i] = PyArray_BYTES(array);
     if (entry->holds[i] == WHOLE) {
-        return true;
+        return !call->starts[i] || size_of(array) == call->starts[i][entry->size];
     }
     call->arrays[i] -= part.first * PyArray_ITEMSIZE(array);
     return size_of(array) == part.count;
@@ -138,17 +145,18 @@ static inline bool is_valid_pair(const Entry *entry, PyArrayObject *buffer, PyAr
     uintptr_t other = (uintptr_t)PyArray_BYTES(out);
     bool overlap = one < other + (uintptr_t)PyArray_NBYTES(out) && other < one + (uintptr_t)PyArray_NBYTES(buffer);
     if (entry->holds[0] == entry->holds[1]) {
-        return !overlap && PyArray_SAMESHAPE(buffer, out);
+        return !overlap && (entry->has_counts || PyArray_SAMESHAPE(buffer, out));
     }
     return !overlap || call->arrays[SOURCE] == call->arrays[TARGET];
 }
 
 static inline Result run_entry(Runner *runner, const Entry *entry, PyObject *const *arguments, int64_t count,
-                               Part part) {
+                               const Call *counts, Part part) {
     PyArrayObject *buffer = (PyArrayObject *)arguments[BUFFER];
     PyArrayObject *out = (PyArrayObject *)arguments[OUT];
     const Holds *holds = entry->holds;
-    Call call = {.count = count, .key = (uint64_t)count};
+    Call call = counts ? *counts : (Call){.key = (uint64_t)count};
+    call.count = count;
     if ((entry->is_even && count % entry->size) || (holds[0] && !locate(entry, SOURCE, buffer, part, &call)) ||
         (holds[1] && !locate(entry, TARGET, out, part, &call)) ||
         (holds[0] && holds[1] && !is_valid_pair(entry, buffer, out, &call))) {
@@ -165,9 +173,9 @@ static inline Result run_entry(Runner *runner, const Entry *entry, PyObject *con
     return result;
 }
 
-Result enter(Entries *entries, Runner *runner, PyObject *const *arguments, Part *part) {
+Result enter(Entries *entries, Runner *runner, PyObject *const *arguments, const Call *counts, Part *part) {
     for (int i = 0; !runner->is_running && i < entries->count; i++) {
-        int64_t count = count_for(&entries->items[i], arguments);
+        int64_t count = count_for(&entries->items[i], arguments, counts);
         if (count < 0) {
             continue;
         }
@@ -177,9 +185,10 @@ Result enter(Entries *entries, Runner *runner, PyObject *const *arguments, Part 
             entries->items[i / 2] = found;
         }
         const Entry *entry = &entries->items[i / 2];
-        part->first = count * entry->rank / entry->size;
-        part->count = count * (entry->rank + 1) / entry->size - part->first;
-        return run_entry(runner, entry, arguments, count, *part);
+        const int64_t *own = counts ? &counts->starts[SOURCE][entry->rank] : NULL;
+        part->first = own ? own[0] : count * entry->rank / entry->size;
+        part->count = (own ? own[1] : count * (entry->rank + 1) / entry->size) - part->first;
+        return run_entry(runner, entry, arguments, count, counts, *part);
     }
     return REFUSED;
 }

@@ -27,7 +27,8 @@ Ok add_entry(Entries *entries, PyObject *record);
 
 void clear_entries(Entries *entries);
 
-/* Run a blocking call and set `part`, or return REFUSED if no entry takes the arguments as they are. */
-Result enter(Entries *entries, Runner *runner, PyObject *const *arguments, Part *part);
+/* Run a blocking call and set `part`, or return REFUSED if no entry takes the arguments as they are.
+ * `counts` has the `starts`, `largest` and `key` of a call with unequal counts, and is NULL for any other. */
+Result enter(Entries *entries, Runner *runner, PyObject *const *arguments, const Call *counts, Part *part);
 
 #endif

@@ -4,7 +4,7 @@
  * if, it returns false or NULL; so has one that returns the `Path` RAISED. No other function leaves an exception set.
  *
  * Each file uses only those before it: glue, arrays, program, runner, entries, engine_object, buffers, shortcut, route,
- * graph_object, objects, module. */
+ * graph_object, packs, objects, module. */
 #ifndef HPCDIST_GLUE_H
 #define HPCDIST_GLUE_H
 

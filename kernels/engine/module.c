@@ -6,6 +6,8 @@
 static PyMethodDef functions[] = {
     {"add_or_match", (PyCFunction)(void (*)(void))add_or_match, METH_FASTCALL, NULL},
     {"sum_objects", (PyCFunction)(void (*)(void))sum_objects, METH_FASTCALL | METH_KEYWORDS, NULL},
+    {"hash_members", hash_members, METH_O, NULL},
+    {"copy_members", (PyCFunction)(void (*)(void))copy_members, METH_FASTCALL, NULL},
     {"as_method", as_method, METH_O, NULL},
     {"end_graph_thread", end_graph_thread, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},

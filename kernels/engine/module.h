@@ -15,6 +15,10 @@ extern PyTypeObject RouteType;
 extern PyTypeObject GraphType;
 PyObject *end_graph_thread(PyObject *module, PyObject *unused);
 
+/* packs.c */
+PyObject *hash_members(PyObject *module, PyObject *collection);
+PyObject *copy_members(PyObject *module, PyObject *const *given, Py_ssize_t count);
+
 /* objects.c */
 PyObject *add_or_match(PyObject *module, PyObject *const *given, Py_ssize_t count);
 PyObject *sum_objects(PyObject *module, PyObject *const *given, Py_ssize_t count, PyObject *keywords);

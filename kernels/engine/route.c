@@ -261,7 +261,7 @@ static Path run(RouteObject *self, Request *request) {
         PyObject *arguments[ARGUMENTS] = {self->collective, NULL, NULL, request->op, self->algorithm, root};
         Part part;
         Ok ok = make_arrays(self, request, arguments);
-        result = ok ? enter(&engine->entries, &engine->runner, arguments, &part) : REFUSED;
+        result = ok ? enter(&engine->entries, &engine->runner, arguments, NULL, &part) : REFUSED;
         Py_XDECREF(arguments[BUFFER]);
         Py_XDECREF(arguments[OUT]);
         Py_XDECREF(root);

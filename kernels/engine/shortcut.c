@@ -4,6 +4,7 @@
 #include "engine_object.h"
 
 enum { COMM = ARGUMENTS, UNUSED, SLOTS }; /* follow the arguments of `enter`; an UNUSED parameter must be None */
+enum { MOST_COPIED = 1 << 18 };           /* bytes; a refused call has made its copies in vain */
 
 typedef struct {
     PyObject ob_base;
@@ -47,27 +48,61 @@ static inline PyObject *find_engine(const ShortcutObject *self, PyObject *comm) 
     return engine && Py_IS_TYPE(engine, &EngineType) ? engine : NULL;
 }
 
+/* Let Python finish a call that `enter` has left with the result `code`. */
+static Ok complete_call(const ShortcutObject *self, Result code, PyObject *const *values) {
+    PyObject *result = PyObject_CallFunction(self->complete, "iOOOOOOO", code, values[COMM], values[COLLECTIVE],
+                                             values[BUFFER], values[OUT], values[OP], values[ALGORITHM], values[ROOT]);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+/* Return a contiguous copy of a small, writable, strided array, and a new reference to any other object. */
+static PyObject *stand_in_for(PyObject *object) {
+    PyArrayObject *array = (PyArrayObject *)object;
+    bool is_copied = PyArray_CheckExact(object) && !PyArray_IS_C_CONTIGUOUS(array) && PyArray_ISWRITEABLE(array) &&
+                     PyArray_NBYTES(array) <= MOST_COPIED;
+    return is_copied ? PyArray_NewCopy(array, NPY_CORDER) : Py_NewRef(object);
+}
+
+/* Try a refused call again with copies of its strided arrays. If it runs, set `code` to DONE. */
+static Ok run_on_copies(const ShortcutObject *self, EngineObject *engine, PyObject *const *values, Result *code) {
+    PyObject *copies[SLOTS];
+    memcpy((void *)copies, (const void *)values, sizeof copies);
+    copies[BUFFER] = stand_in_for(values[BUFFER]);
+    copies[OUT] = copies[BUFFER] ? stand_in_for(values[OUT]) : NULL;
+    Part part = {0, 0};
+    if (!copies[OUT]) {
+        PyErr_Clear(); /* Python reports the lack of memory on all ranks */
+    } else if (copies[BUFFER] != values[BUFFER] || copies[OUT] != values[OUT]) {
+        *code = enter(&engine->entries, &engine->runner, copies, NULL, &part);
+    }
+    Ok ok = *code == REFUSED || *code == DONE || complete_call(self, *code, copies);
+    int written = values[OUT] == Py_None && self->returns == WHOLE ? BUFFER : OUT;
+    if (ok && *code != REFUSED) {
+        *code = DONE;
+        ok = copies[written] == values[written] ||
+             PyArray_CopyInto((PyArrayObject *)values[written], (PyArrayObject *)copies[written]) == 0;
+    }
+    Py_XDECREF(copies[BUFFER]);
+    Py_XDECREF(copies[OUT]);
+    return ok;
+}
+
 static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
     const ShortcutObject *self = (ShortcutObject *)object;
     PyObject *values[SLOTS];
     bool is_valid = is_assigned(self, given, PyVectorcall_NARGS(flags), keywords, values);
     EngineObject *engine = is_valid ? (EngineObject *)Py_XNewRef(find_engine(self, values[COMM])) : NULL;
     Part part = {0, 0};
-    Result code = engine ? enter(&engine->entries, &engine->runner, values, &part) : REFUSED;
+    Result code = engine ? enter(&engine->entries, &engine->runner, values, NULL, &part) : REFUSED;
+    bool may_copy = code == REFUSED && engine && (values[OUT] != Py_None || self->returns != PART);
+    Ok ok = !may_copy || run_on_copies(self, engine, values, &code);
     Py_XDECREF(engine);
-    if (code == REFUSED) {
+    if (ok && code == REFUSED) {
         return PyObject_Vectorcall(self->function, given, flags, keywords);
     }
-    if (code != DONE) {
-        PyObject *number = PyLong_FromLong(code);
-        PyObject *arguments[] = {number,      values[COMM], values[COLLECTIVE], values[BUFFER],
-                                 values[OUT], values[OP],   values[ALGORITHM],  values[ROOT]};
-        PyObject *result = number ? PyObject_Vectorcall(self->complete, arguments, 2 + ARGUMENTS, NULL) : NULL;
-        Py_XDECREF(number);
-        if (!result) {
-            return NULL;
-        }
-        Py_DECREF(result);
+    if (!ok || (code != DONE && !complete_call(self, code, values))) {
+        return NULL;
     }
     if (values[OUT] != Py_None || self->returns == NOTHING) {
         return Py_NewRef(values[OUT]);

@@ -132,6 +132,8 @@ class Entry(NamedTuple):
         largest: Its greatest length.
         rank: This rank.
         size: The number of ranks.
+        mpi_op: The object of mpi4py that may stand for `op`, or else `op`.
+        has_counts: Whether the calls have unequal counts. Their length then counts as if all chunks were the largest.
         sends_input: Whether the program sends from `buffer`. A read-only one is then refused, and Python copies it.
     """
 
@@ -151,6 +153,8 @@ class Entry(NamedTuple):
     largest: int
     rank: int
     size: int
+    mpi_op: object
+    has_counts: bool
     sends_input: bool = False
 
 
