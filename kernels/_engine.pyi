@@ -4,7 +4,7 @@
 It trusts the addresses and the programs that it is given.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 class Program:
@@ -26,6 +26,7 @@ class Engine:
     awake_ns: int  # of one wait, after which it sleeps between its polls; 0 for never
     nap_ns: int  # the shortest such sleep, or 0 for the default
     mpi_error: int  # after MPI_FAILED
+    fused: Any  # gets `buffer`, `out`, `op` and `algorithm` of an all-reduce of a list or dict, until `clear_entries`
 
     def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:
         """`mpi` is a `transport.Library`, and `layout` a `Layout`."""
@@ -107,11 +108,11 @@ def add_or_match(no_offer: bytes, left: Any, right: Any, /) -> Any:
 def sum_objects(bound: tuple, /, *arguments: Any, **keywords: Any) -> Any:
     """Run a lowercase `allreduce`. `bound` has its Python version, mpi4py's, MPI.SUM, the addition and `no_offer`."""
 
-def hash_members(members: Iterable[Any], /) -> int:
-    """Hash the dtypes, shapes, writability and repeats of contiguous NumPy arrays among scalars, or else return 0."""
+def hash_members(collection: object, /) -> int:
+    """Hash all that validation reads of a list, tuple or dict of scalars and contiguous NumPy arrays, or return 0."""
 
-def copy_members(arrays: Any, keys: tuple[Any, ...], pack: Any, unpacks: bool, /) -> None:
-    """Copy the contiguous NumPy `arrays` with these `keys` into consecutive ranges of `pack`, or out of them."""
+def copy_members(arrays: Any, keys: tuple[Any, ...], pack: Any, unpacks: bool, /) -> Any:
+    """Copy the contiguous NumPy `arrays` with these `keys` into `pack` or out of it, and return `pack`."""
 
 def as_method(function: Callable[..., Any], /) -> Any:
     """Return a descriptor that binds `function` to an instance."""

@@ -221,7 +221,6 @@ class BlockingCalls:
         """Drop the plans, the programs, their scratch memory and the selection table. Collective."""
         self.executor.require_idle()
         self.clear_plans()
-        self.packings.clear()
         if "on_device" in vars(self):
             self.on_device.release()
         self.drop_programs()
@@ -229,6 +228,7 @@ class BlockingCalls:
 
     def _drop_entries(self) -> None:
         self._entries.clear()
+        self.packings.clear()
         if self.executor.compiled:
             self.executor.engine.clear_entries()
 

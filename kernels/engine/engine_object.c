@@ -214,6 +214,7 @@ static PyMethodDef engine_methods[] = {
 };
 
 static PyMemberDef engine_members[] = {
+    {"fused", T_OBJECT, offsetof(EngineObject, entries.fused), 0, NULL},
     {"runs", T_LONGLONG, offsetof(EngineObject, runner.runs), READONLY, NULL},
     {"running", T_BOOL, offsetof(EngineObject, runner.is_running), READONLY, NULL},
     {"mpi_error", T_INT, offsetof(EngineObject, runner.engine.mpi_error), READONLY, NULL},

@@ -68,7 +68,8 @@ Ok add_entry(Entries *entries, PyObject *record) {
 
 void clear_entries(Entries *entries) {
     Entries old = *entries;
-    *entries = (Entries){NULL, 0};
+    *entries = (Entries){NULL, 0, NULL};
+    Py_XDECREF(old.fused);
     for (int i = 0; i < old.count; i++) {
         Py_DECREF(old.items[i].record);
     }

@@ -20,6 +20,7 @@ typedef struct Entry Entry;
 typedef struct {
     Entry *items;
     int count;
+    PyObject *fused; /* runs an all-reduce of a list or dict, or is NULL */
 } Entries;
 
 /* Add the entry that the named tuple `record` describes. */

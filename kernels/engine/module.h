@@ -16,7 +16,7 @@ extern PyTypeObject GraphType;
 PyObject *end_graph_thread(PyObject *module, PyObject *unused);
 
 /* packs.c */
-PyObject *hash_members(PyObject *module, PyObject *collection);
+PyObject *hash_members(PyObject *module, PyObject *members);
 PyObject *copy_members(PyObject *module, PyObject *const *given, Py_ssize_t count);
 
 /* objects.c */

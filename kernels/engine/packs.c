@@ -8,32 +8,40 @@ static inline uint64_t mixed(uint64_t hash, int64_t value) {
     return hash ^ hash >> 32;
 }
 
-PyObject *hash_members(PyObject *Py_UNUSED(module), PyObject *collection) {
-    PyObject *members = PySequence_Fast(collection, "hash_members takes an iterable");
-    PyObject *seen = members ? PySet_New(NULL) : NULL;
-    uint64_t hash = 1;
-    for (Py_ssize_t i = 0; seen && hash && i < PySequence_Fast_GET_SIZE(members); i++) {
-        PyArrayObject *array = (PyArrayObject *)PySequence_Fast_GET_ITEM(members, i);
-        if (!PyArray_CheckExact(array) || !PyArray_IS_C_CONTIGUOUS(array) || !PyArray_ISNOTSWAPPED(array)) {
-            hash = PyFloat_Check(array) || PyLong_Check(array) || PyArray_IsScalar(array, Generic) ? mixed(hash, -1) : 0;
-            continue;
-        }
-        PyObject *identity = PyLong_FromVoidPtr(array);
-        if (!identity || PySet_Add(seen, identity) < 0) {
-            Py_CLEAR(seen);
-        } else { /* the size of the set shows which arrays have occurred before */
-            hash = mixed(mixed(hash, PySet_GET_SIZE(seen)), PyArray_TYPE(array));
-            hash = mixed(hash, 2 * PyArray_NDIM(array) + PyArray_ISWRITEABLE(array));
-        }
-        Py_XDECREF(identity);
-        for (int axis = 0; axis < PyArray_NDIM(array); axis++) {
-            hash = mixed(hash, PyArray_DIM(array, axis));
-        }
+/* Return `hash` with a member mixed in, or 0. `seen` numbers the arrays by address, so that ties change the hash. */
+static uint64_t with_member(uint64_t hash, PyObject *member, PyObject *seen) {
+    PyArrayObject *array = (PyArrayObject *)member;
+    if (!PyArray_CheckExact(member) || !PyArray_IS_C_CONTIGUOUS(array) || !PyArray_ISNOTSWAPPED(array)) {
+        return PyFloat_Check(member) || PyLong_Check(member) || PyArray_IsScalar(member, Generic) ? mixed(hash, -1) : 0;
     }
-    PyObject *result = seen ? PyLong_FromUnsignedLongLong(hash) : NULL;
-    Py_XDECREF(members);
+    PyObject *address = PyLong_FromVoidPtr(member);
+    PyObject *next = PyLong_FromSsize_t(PyDict_GET_SIZE(seen));
+    PyObject *number = address && next ? PyDict_SetDefault(seen, address, next) : NULL;
+    hash = mixed(mixed(hash, number ? PyLong_AsLong(number) : 0), PyArray_TYPE(array));
+    hash = mixed(hash, 2 * PyArray_NDIM(array) + PyArray_ISWRITEABLE(array));
+    for (int axis = 0; axis < PyArray_NDIM(array); axis++) {
+        hash = mixed(hash, PyArray_DIM(array, axis));
+    }
+    Py_XDECREF(address);
+    Py_XDECREF(next);
+    return number ? hash : 0;
+}
+
+PyObject *hash_members(PyObject *Py_UNUSED(module), PyObject *members) {
+    PyObject *seen = PyDict_New();
+    bool is_dict = PyDict_CheckExact(members) || PyODict_CheckExact(members);
+    bool is_plain = seen && (is_dict || PyList_CheckExact(members) || PyTuple_CheckExact(members));
+    uint64_t hash = is_plain ? (uintptr_t)Py_TYPE(members) : 0;
+    PyObject *key = NULL;
+    PyObject *member = NULL;
+    for (Py_ssize_t position = 0; hash && is_dict && PyDict_Next(members, &position, &key, &member);) {
+        hash = PyUnicode_CheckExact(key) ? with_member(mixed(hash, PyObject_Hash(key)), member, seen) : 0;
+    }
+    for (Py_ssize_t i = 0; hash && !is_dict && i < PySequence_Fast_GET_SIZE(members); i++) {
+        hash = with_member(hash, PySequence_Fast_GET_ITEM(members, i), seen);
+    }
     Py_XDECREF(seen);
-    return result;
+    return PyErr_Occurred() ? NULL : PyLong_FromUnsignedLongLong(hash);
 }
 
 PyObject *copy_members(PyObject *Py_UNUSED(module), PyObject *const *given, Py_ssize_t count) {
@@ -54,5 +62,5 @@ PyObject *copy_members(PyObject *Py_UNUSED(module), PyObject *const *given, Py_s
         place += nbytes;
         Py_DECREF(array);
     }
-    Py_RETURN_NONE;
+    return Py_NewRef(given[2]);
 }

@@ -88,6 +88,19 @@ static Ok run_on_copies(const ShortcutObject *self, EngineObject *engine, PyObje
     return ok;
 }
 
+/* Pass a refused all-reduce of a list or dict straight to the engine's function. If it runs, set `code` to DONE. */
+static Ok run_fused(const EngineObject *engine, PyObject *const *values, Result *code) {
+    if (!engine->entries.fused || PyUnicode_CompareWithASCIIString(values[COLLECTIVE], "allreduce") != 0) {
+        return true;
+    }
+    PyObject *fused = Py_NewRef(engine->entries.fused); /* it may clear the entries */
+    PyObject *result = PyObject_Vectorcall(fused, &values[BUFFER], ROOT - BUFFER, NULL);
+    Py_DECREF(fused);
+    Py_XDECREF(result);
+    *code = DONE;
+    return result != NULL;
+}
+
 static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t flags, PyObject *keywords) {
     const ShortcutObject *self = (ShortcutObject *)object;
     PyObject *values[SLOTS];
@@ -95,8 +108,11 @@ static PyObject *shortcut_call(PyObject *object, PyObject *const *given, size_t 
     EngineObject *engine = is_valid ? (EngineObject *)Py_XNewRef(find_engine(self, values[COMM])) : NULL;
     Part part = {0, 0};
     Result code = engine ? enter(&engine->entries, &engine->runner, values, NULL, &part) : REFUSED;
-    bool may_copy = code == REFUSED && engine && (values[OUT] != Py_None || self->returns != PART);
-    Ok ok = !may_copy || run_on_copies(self, engine, values, &code);
+    Ok ok = true;
+    if (code == REFUSED && engine && (values[OUT] != Py_None || self->returns != PART)) {
+        bool is_collection = PyDict_Check(values[BUFFER]) || PyList_Check(values[BUFFER]);
+        ok = is_collection ? run_fused(engine, values, &code) : run_on_copies(self, engine, values, &code);
+    }
     Py_XDECREF(engine);
     if (ok && code == REFUSED) {
         return PyObject_Vectorcall(self->function, given, flags, keywords);
