@@ -15,12 +15,23 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Hashable, Sequence
 from functools import cached_property, partial
-from itertools import zip_longest
+from itertools import accumulate, zip_longest
+from operator import mul
+from struct import Struct
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
-from hpcdist.collectives.arguments import Arguments, DeviceCall, InvalidCallError, PlannedCall, ValidCall, validated
+from hpcdist.collectives.arguments import (
+    Arguments,
+    DeviceCall,
+    InvalidCallError,
+    PlannedCall,
+    ValidCall,
+    checked_counts,
+    validated,
+)
 from hpcdist.collectives.call_info import (
     Table,
     agreed_on_engine,
@@ -29,7 +40,6 @@ from hpcdist.collectives.call_info import (
     why_not_bounced,
     without_order,
 )
-from hpcdist.collectives.counts import AgreedCounts, UnequalCounts, compare_counts
 from hpcdist.collectives.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.collectives.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.collectives.executor.host.executor import Executor
@@ -63,6 +73,12 @@ MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
 ZERO_COPY_FROM = 1 << 17  # bytes; above this, a bound plan on `hpcdist.empty` arrays is worth its set-up
 BOUNCE_BUFFER = -1  # the ID of the blocking calls' bounce buffer; plans use their tags, which are never negative
 READ_TABLE = identity_of("read the selection table")  # a key for `same_call`
+MODULUS = 1 << 63
+GATHERING = CallKind("allgather", np.dtype(np.int64), "sum", AUTO, purpose="the counts of an all-to-all")
+
+# The chunk offsets (int64) of the input and of the output, each followed by the total; the elements in the largest
+# chunk of any rank; and what the ranks compare in place of the count.
+AgreedCounts = tuple[bytes, bytes, int, int]
 
 _CALLS: CommCache[BlockingCalls] = CommCache()
 ENGINES: CommCache[Any] = CommCache()  # the C engines, for the communicators that have one
@@ -94,6 +110,44 @@ def calls_of(comm: MPI.Comm) -> BlockingCalls:
 def existing_calls_of(comm: MPI.Comm) -> BlockingCalls | None:
     """Return the state of a communicator's blocking calls, or None if it has made none."""
     return _CALLS.lookup(comm)
+
+
+class _UnequalCounts:
+    """Reads the counts of one communicator's calls. It avoids NumPy's functions, which take longer than a call."""
+
+    def __init__(self, executor: Executor, programs: SizeClasses) -> None:
+        self._executor = executor
+        self._programs = programs
+        self._rank = rank = executor.transport.rank
+        self._size = size = executor.transport.size
+        self._pack = Struct(f"{size + 1}q").pack
+        self._send_hashes = [identity_of(rank, peer) | 1 for peer in range(size)]
+        self._receive_hashes = [identity_of(peer, rank) | 1 for peer in range(size)]
+        gathered = np.zeros((size, 2), np.int64)
+        self._largest, self._hashes = (column.data for column in gathered.T)
+        self._gathering = RunArguments(address_of(gathered), address_of(gathered), length=gathered.size)
+
+    def agree(self, given: Arguments) -> AgreedCounts | None:
+        """Describe the counts of a call. Return None if the ranks turn out to disagree.
+
+        Each rank of an all-to-all knows only its own counts, so the ranks first all-gather two numbers: their largest
+        count, and a hash of their counts. The hashes cancel out if every rank expects what its peers send.
+
+        Raises:
+            InvalidCallError: Before any communication, if this rank's counts are invalid.
+        """
+        sent = checked_counts("counts", given.counts, self._size)
+        source = self._pack(0, *accumulate(sent))
+        if given.collective != "alltoall":
+            return source, source, max(sent), xxh3_64_intdigest(source) >> 1
+        received = checked_counts("out_counts", given.out_counts, self._size)
+        balance = sum(map(mul, sent, self._send_hashes)) - sum(map(mul, received, self._receive_hashes))
+        self._largest[self._rank] = max(sent + received)
+        self._hashes[self._rank] = balance % MODULUS
+        program = self._programs.get(GATHERING, 2 * self._size).loaded
+        if not self._executor.run(program, self._gathering, self) or sum(self._hashes) % MODULUS:
+            return None
+        return source, self._pack(0, *accumulate(received)), max(self._largest), 0
 
 
 NOT_ALL_FUSED = "the buffer is a list or dict of arrays, but not on all ranks"
@@ -176,8 +230,8 @@ class BlockingCalls:
         return cast("MpiTransport", self.transport)
 
     @cached_property
-    def _counts(self) -> UnequalCounts:
-        return UnequalCounts(self.executor, self.programs)
+    def _counts(self) -> _UnequalCounts:
+        return _UnequalCounts(self.executor, self.programs)
 
     @cached_property
     def plans(self) -> PlanCache:
@@ -514,7 +568,7 @@ class BlockingCalls:
             raise agreed from own_error
         compare([report.signature for report in reports])
         if own_report.counts:
-            compare_counts([report.counts for report in reports])
+            _compare_counts([report.counts for report in reports])
         assert call is not None
         return call, reports
 
@@ -557,3 +611,16 @@ def _first_difference(layouts: Sequence[list[tuple[Any, ...]]]) -> str:
             key, dtype, shape = array
             texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}" if dtype else f"{key!r} is a scalar")
     return format_rank_messages(texts)
+
+
+def _compare_counts(counts: Sequence[tuple[list[int], list[int]]]) -> None:
+    """Raise ArgumentError if a rank of an all-to-all expects another count than its peer sends."""
+    sent = np.array([send_counts for send_counts, _ in counts])
+    expected = np.array([receive_counts for _, receive_counts in counts])
+    mismatches = np.argwhere(sent != expected.T)
+    if len(mismatches):
+        sender, receiver = mismatches[0].tolist()
+        raise ArgumentError(
+            f"the ranks' counts do not match: rank {sender} has counts[{receiver}]={sent[sender, receiver]}, but rank "
+            f"{receiver} has out_counts[{sender}]={expected[receiver, sender]}"
+        )
