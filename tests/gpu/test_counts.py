@@ -92,6 +92,37 @@ def test_a_new_count_needs_no_exchange_of_arguments_and_no_ipc_mapping(comm, mem
     assert (counted["ipc_opens"], counted["ipc_closes"]) == (0, 0)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "complex128"])
+def test_a_list_or_dict_costs_two_launches_and_two_copies_more_than_one_array(comm, memory, dtype):
+    def cost(buffer, **out):
+        hpcdist.allreduce(comm, buffer, **out)
+        with counting() as counted:
+            hpcdist.allreduce(comm, buffer, **out)
+        return counted["launches"], counted["copies"]
+
+    values = np.arange(1200).astype(dtype)
+    launches, copies = cost(gpus.put(values))
+    for number in (3, 60):
+        arrays = [gpus.put(part) for part in np.split(values, number)]
+        results = [cupy.empty_like(array) for array in arrays]
+        assert cost(arrays, out=results) == cost(dict(enumerate(arrays))) == (launches + 2, copies + 2)
+        assert np.array_equal(np.concatenate([result.get() for result in results]), SIZE * values)
+        assert np.array_equal(np.concatenate([array.get() for array in arrays]), SIZE**2 * values)
+
+
+def test_only_the_strided_and_tied_arrays_of_a_list_are_copied_singly(comm, memory):
+    def cost(number):
+        tied = ones(8)
+        arrays = [ones(6).reshape(2, 3).T, tied[:6], *(ones(600 // number) for _ in range(number)), tied[4:], ones(0)]
+        with counting() as counted:
+            hpcdist.allreduce(comm, arrays)
+        assert all((array.get() == SIZE).all() for array in arrays)
+        return counted["launches"], counted["copies"]
+
+    cost(2)
+    assert cost(3) == cost(60)
+
+
 def test_events_are_reused(comm, memory):
     plan = hpcdist.plan(comm, ones())
     with counting() as counted:

@@ -15,7 +15,19 @@ import weakref
 import numpy as np
 import pytest
 from mpi4py import MPI
-from support.blocking_cases import COLLECTIVES, CONTIGUOUS, PARTED, Case, algorithms_of, draw, reduced, run, values_of
+from support.blocking_cases import (
+    COLLECTIVES,
+    CONTIGUOUS,
+    NUMPY,
+    PARTED,
+    Case,
+    algorithms_of,
+    draw,
+    reduced,
+    run,
+    run_collection,
+    values_of,
+)
 from support.buffers import bits
 from support.matrix import WHOLE
 
@@ -88,7 +100,88 @@ def test_random_calls_give_no_wrong_element(comm, medium):
         case = draw(luck, SIZE, largest=40_000)
         run(comm, case)
         run(comm, case.again(count=max(0, case.count - luck.randrange(5)), layouts=PLAIN))  # now a program exists
+        run(comm, case.again(layouts=NUMPY))
         run(comm, case.again(layouts=CONTIGUOUS, planned=True))
+
+
+@pytest.mark.sampled
+def test_random_lists_and_dicts_match_the_library(comm, medium):
+    for seed in range(200 if WHOLE else 40):
+        run_collection(comm, seed)
+
+
+@pytest.mark.parametrize("collective", PARTED)
+def test_changing_counts_are_validated_in_python_only_for_a_new_size_class(comm, collective, monkeypatch):
+    cases = [Case(collective, 40 * seed, unequal=True, seed=seed, layouts=PLAIN) for seed in range(30)]
+    for case in cases:
+        run(comm, case)
+    if calls_of(comm).executor.compiled:
+        monkeypatch.setattr(blocking, "validated", None)
+    for case in cases:
+        run(comm, case)
+
+
+@pytest.mark.parametrize("collective", COLLECTIVES)
+@pytest.mark.parametrize("count", [60, 1 << 15, (1 << 15) + 2 * SIZE])  # compiled code copies up to 256 KiB
+def test_strided_arrays_of_a_known_call_are_copied_both_ways(comm, collective, count):
+    for seed in range(8):
+        run(comm, Case(collective, count, root=LAST, seed=seed // 2, layouts=NUMPY[1:] if seed % 2 else PLAIN))
+
+
+def test_a_small_strided_array_and_mpi4pys_operators_need_no_python(comm, monkeypatch):
+    array = np.ones((5, 3))
+    hpcdist.allreduce(comm, array, "max")
+    if calls_of(comm).executor.compiled:
+        monkeypatch.setattr(blocking.BlockingCalls, "attempt", None)
+    array[0] = RANK
+    hpcdist.allreduce(comm, array.T[::2], MPI.MAX)
+    assert array[0].tolist() == [LAST, RANK, LAST]
+
+
+@several_ranks
+def test_known_calls_with_copies_or_counts_outlast_a_late_rank(comm):
+    strided, received = np.ones((3, 2)).T, np.zeros(SIZE)
+    for delay in (0, 0.25):  # compiled code returns to Python after 0.2 s
+        time.sleep(delay * (RANK == LAST))
+        hpcdist.allreduce(comm, strided)
+        time.sleep(delay * (RANK == LAST))
+        hpcdist.allgather(comm, np.full(1, RANK + delay), out=received, counts=[1] * SIZE)
+    assert (strided == SIZE**2).all()
+    assert received.tolist() == [rank + 0.25 for rank in range(SIZE)]
+
+
+@several_ranks
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"counts": [3, 1, *[2] * (SIZE - 2)]}, "counts do not match"),
+        ({"counts": [5, -1, *[2] * (SIZE - 2)]}, "non-negative integers"),
+        ({"counts": [2.0] * SIZE}, "non-negative integers"),
+        ({"counts": None, "out_counts": None}, "do not make the same call"),
+        ({"buffer": np.ones(2 * SIZE + 1)}, "its counts add up to"),
+        ({"out": np.zeros(2 * SIZE - 1)}, "its counts add up to"),
+        ({"out": np.frombuffer(bytes(16 * SIZE))}, "read-only"),
+        ({"buffer": np.ma.ones(2 * SIZE)}, "MaskedArray"),
+        (dict.fromkeys(["buffer", "out"], np.zeros(2 * SIZE)), "overlaps"),
+    ],
+)
+def test_a_known_alltoall_with_counts_keeps_its_checks(comm, medium, change, message):
+    valid = {"buffer": np.ones(2 * SIZE), "out": np.zeros(2 * SIZE), "counts": [2] * SIZE, "out_counts": [2] * SIZE}
+    hpcdist.alltoall(comm, **valid)
+    valid["out"][:] = 0
+    assert message in error_of(comm, lambda: hpcdist.alltoall(comm, **(valid | change if RANK == LAST else valid)))
+    assert not valid["out"].any()
+
+
+@several_ranks
+def test_known_calls_with_other_counts_or_strided_sizes_raise_on_all_ranks(comm, medium):
+    counts, whole = [3, 5, *[0] * (SIZE - 2)], np.full(16, RANK)
+    hpcdist.allgather(comm, np.zeros(8, int), counts=counts)
+    hpcdist.allreduce(comm, np.zeros(8, int))
+    own = counts[::-1] if RANK == LAST else counts
+    assert "counts=" in error_of(comm, lambda: hpcdist.allgather(comm, whole[:8], counts=own))
+    assert "count=" in error_of(comm, lambda: hpcdist.allreduce(comm, whole[:: 2 + (RANK == LAST)]))
+    assert (whole == RANK).all()
 
 
 @pytest.mark.sampled

@@ -1,17 +1,28 @@
 """`allreduce` on lists and dicts of arrays, mpi4py's operators, and plans in `with` statements."""
 
+import weakref
+
 import numpy as np
 import pytest
 from mpi4py import MPI
 
 import hpcdist
 from hpcdist.collectives import fusion
-from hpcdist.collectives.blocking import BlockingCalls
+from hpcdist.collectives.blocking import BlockingCalls, calls_of
+from hpcdist.collectives.executor.host.arguments import REFUSED
 
 pytestmark = pytest.mark.mpi
 
 COMM = MPI.COMM_WORLD
 IS_LAST = COMM.rank == COMM.size - 1
+
+
+@pytest.fixture(autouse=True)
+def no_packings():
+    """Drop what is known of earlier collections, because tests change the thresholds."""
+    calls_of(COMM).packings.clear()
+    yield
+    calls_of(COMM).packings.clear()
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -38,13 +49,39 @@ def test_generated_collections_match_the_library(seed, monkeypatch):
 
 
 def test_small_arrays_share_one_call_and_a_repeated_one_is_reduced_once(monkeypatch):
-    calls, run = [], BlockingCalls.run
-    monkeypatch.setattr(BlockingCalls, "run", lambda self, given: (calls.append(given.buffer.size), run(self, given)))
+    calls, attempt = [], BlockingCalls.attempt
+    monkeypatch.setattr(calls_of(COMM), "enter", lambda *_: REFUSED)
+    monkeypatch.setattr(BlockingCalls, "attempt", lambda *given: calls.append(given[1].buffer.size) or attempt(*given))
     large, small = np.ones(1 << 17), [np.ones(10) for _ in range(50)]
     hpcdist.allreduce(COMM, [large, *small, large, small[0]])
     assert calls == [1 << 17, 500]
     assert large[0] == small[0][0] == COMM.size
     assert hpcdist.allreduce(COMM, []) == []
+
+
+def test_a_known_form_is_not_validated_again_and_keeps_no_array(monkeypatch):
+    def metrics():
+        return {"loss": np.ones(1), "seen": np.full((), 2), "steps": 3}
+
+    first = hpcdist.allreduce(COMM, metrics())
+    if calls_of(COMM).executor.compiled:
+        monkeypatch.setattr(fusion, "check_array", None)
+    assert hpcdist.allreduce(COMM, metrics()) == {"loss": COMM.size, "seen": 2 * COMM.size, "steps": 3 * COMM.size}
+    loss = weakref.ref(first.pop("loss"))
+    assert loss() is None
+
+
+def test_the_form_says_which_arrays_are_tied():
+    for twin in "xyxy":
+        arrays = {"x": np.ones(2), "y": np.full(2, 2.0)}
+        hpcdist.allreduce(COMM, arrays | {"a": arrays[twin]})
+        assert (arrays["x"][0], arrays["y"][0]) == (COMM.size, 2 * COMM.size)
+
+
+def test_more_forms_than_are_kept_stay_right():
+    for count in [*range(fusion.MAX_PACKINGS + 2)] * 2:
+        assert hpcdist.allreduce(COMM, [np.ones(count), np.ones(1)])[0].sum() == count * COMM.size
+    assert len(calls_of(COMM).packings) <= fusion.MAX_PACKINGS
 
 
 @pytest.mark.mpi(min_size=2)
@@ -56,10 +93,20 @@ def test_small_arrays_share_one_call_and_a_repeated_one_is_reduced_once(monkeypa
         ({"a": np.ones(2)}, "no more"),
         ({"a": np.ones(2), "b": 1.0}, "'b' is a scalar"),
         ({"a": np.ones(2), "b": "text"}, r"buffer\['b'\]"),
+        ({"a": np.ones(2), "b": np.ones((3, 1))}, r"'b' is float64\[3, 1\]"),
+        ({"a": np.ones(2), "b": np.ones(3, np.int64)}, "'b' is int64"),
+        ({"a": np.ones(2), "b": np.ones(3, np.dtype(float).newbyteorder())}, "native byte order"),
+        ({"a": np.ones(2), "b": np.ma.ones(3)}, "MaskedArray"),
+        ({"a": np.ones(2), "b": np.frombuffer(bytes(24))}, "read-only"),
         (np.ones(5), "a list or dict of arrays, but not on all ranks"),
     ],
 )
-def test_a_mismatch_raises_on_all_ranks_and_changes_nothing(wrong, message):
+@pytest.mark.parametrize("is_known", [False, True])
+def test_a_mismatch_raises_on_all_ranks_and_changes_nothing(wrong, message, is_known):
+    if is_known:
+        hpcdist.allreduce(COMM, {"a": np.ones(2), "b": np.ones(3)})
+        hpcdist.allreduce(COMM, {"a": np.ones(2), "b": np.ones(4)})
+        hpcdist.allreduce(COMM, [np.full(2, 0), np.ones(2)])
     arrays = {"a": np.ones(2), "b": np.ones(3)}
     with pytest.raises(hpcdist.ArgumentError, match=message):
         hpcdist.allreduce(COMM, wrong if IS_LAST else arrays)

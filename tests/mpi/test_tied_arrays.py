@@ -20,11 +20,11 @@ def test_each_element_gets_its_sum_once(law, examples, scale):
 
 
 def test_only_the_later_view_of_a_large_weight_is_copied(monkeypatch):
-    copied, joined = [], fusion._joined
-    monkeypatch.setattr(fusion, "_joined", lambda pack: (copied.append(pack[0].key), joined(pack))[1])
+    copied, copy = [], fusion._copy_members
+    monkeypatch.setattr(fusion, "_copy_members", lambda *given: (copied.append(given[2]), copy(*given))[1])
     tied, left, right = np.ones((3, 512, 256))
     hpcdist.allreduce(COMM, {"decoder": tied, "encoder": tied.T, "left": left, "right": right})
-    assert copied == ["encoder"]
+    assert copied == [("encoder",)] * 2  # into its pack, and back
     assert (tied.base == COMM.size).all()
 
 

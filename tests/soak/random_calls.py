@@ -111,12 +111,14 @@ def run(comm, call: dict) -> str:
 
 
 def run_blocking(comm, case) -> str:
-    """Run a case of `blocking_cases` as drawn, on plain arrays and as a plan. Return "" or this rank's error."""
+    """Run a case of `blocking_cases` in each way, and a list or dict. Return "" or this rank's error."""
     from support import blocking_cases
 
     try:
         blocking_cases.run(comm, case)
         blocking_cases.run(comm, case.again(layouts=("plain",)))
+        blocking_cases.run(comm, case.again(layouts=blocking_cases.NUMPY))
+        blocking_cases.run_collection(comm, case.seed)
         blocking_cases.run(comm, case.again(layouts=blocking_cases.CONTIGUOUS, planned=True))
     except AssertionError as error:
         return f"{str(error)[:300]} ..." if str(error) else "wrong"

@@ -5,6 +5,7 @@ import functools
 from dataclasses import dataclass, replace
 
 import numpy as np
+from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms
@@ -14,6 +15,7 @@ REDUCING = ("allreduce", "reduce", "reduce_scatter")
 COLLECTIVES = (*REDUCING, "bcast", "allgather", "gather", "scatter", "alltoall")
 PARTED = ("reduce_scatter", "allgather", "gather", "scatter", "alltoall")  # these can have unequal counts
 LAYOUTS = ("plain", "plain", "plain", "offset", "strided", "reversed", "fortran", "unaligned", "buffer", "dlpack")
+NUMPY = ("plain", "strided", "reversed", "fortran")  # compiled code takes these once a program exists
 CONTIGUOUS = ("plain", "offset", "unaligned", "buffer", "dlpack")
 RECORD = np.dtype([("a", "i2"), ("b", "S5")])  # 7 bytes; can be moved but not reduced
 GUARD = 0xA5
@@ -157,7 +159,8 @@ def _inputs_and_result(case, rank, size):
     how = {"counts": np.diff(cuts).tolist()} if case.unequal else {}
     how |= {"root": case.root} if name in ("bcast", "reduce", "gather", "scatter") else {}
     if name in REDUCING:
-        how["op"], wanted = case.op, reduced(values, case.op)
+        op = getattr(MPI, case.op.upper(), case.op) if (case.seed + rank) % 3 == 0 else case.op
+        how["op"], wanted = op, reduced(values, case.op)
     elif name in ("bcast", "scatter"):
         wanted = values[case.root]
     else:
@@ -202,3 +205,36 @@ def run(comm, case):
             assert_equal(out.values(), wanted, case)
         if buffer:
             assert buffer.values().tobytes() == mine.tobytes(), "the input was modified"
+
+
+def run_collection(comm, seed):
+    """All-reduce a list or dict of one form three times, with new arrays and ties, and compare with the MPI library."""
+    shared, own = np.random.default_rng(seed), np.random.default_rng([seed, comm.rank])
+    name, kind = shared.choice(["SUM", "MAX", "MIN", "PROD"]), [dict, list, tuple][shared.integers(3)]
+    has_out = shared.random() < 0.4
+    dtypes = shared.choice(["float32", "float64", "int32", "uint8"], shared.integers(1, 4))
+    shapes = [(), (0,), (1,), (1,), (3, 2), (2, 3), (700,), *[((1 << 18) - 1,), (1 << 18,)] * (seed % 8 == 0)]
+    forms = [(shapes[shared.integers(len(shapes))], shared.choice(dtypes)) for _ in range(shared.integers(12))]
+    has_numbers = kind is not tuple and not has_out and shared.random() < 0.3
+
+    def collection(members):
+        return {f"m{key}": members[key] for key in own.permutation(len(members))} if kind is dict else kind(members)
+
+    for _ in range(3):
+        op = getattr(MPI, name) if own.random() < 0.5 else name.lower()
+        order = "F" if own.random() < 0.15 else "C"  # only some ranks may take the fast path
+        sources = [np.array(own.integers(0, 3, shape), dtype, order=order) for shape, dtype in forms]
+        for number, form in enumerate(forms):
+            if shared.random() < 0.3:
+                sources[number] = sources[shared.choice([n for n in range(number + 1) if forms[n] == form])]
+        wanted = [np.array(source, order="C") for source in sources]
+        for total in wanted:
+            comm.Allreduce(MPI.IN_PLACE, total, getattr(MPI, name))
+        numbers = [[1, 0.5][own.integers(2)], np.float32(comm.rank)] * has_numbers
+        targets = [np.empty_like(source) for source in sources] if has_out else sources
+        buffer = collection(sources + numbers)
+        hpcdist.allreduce(comm, buffer, op, out=collection(targets) if has_out else None)
+        for target, total in zip(targets, wanted, strict=True):
+            np.testing.assert_array_equal(target, total, strict=True)
+        for key, number in enumerate(numbers, len(sources)):
+            assert buffer[f"m{key}" if kind is dict else key] == comm.allreduce(number, getattr(MPI, name))

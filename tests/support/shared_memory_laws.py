@@ -19,6 +19,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.collectives import fusion
+from hpcdist.collectives.blocking import calls_of
 from hpcdist.sgd import tree
 
 COMM = MPI.COMM_WORLD
@@ -124,6 +125,7 @@ def calls(library):
             "kind": st.sampled_from([dict, list, tuple]),
             "out": st.sampled_from([None, None, "the same objects", "the same memory", "shifted", "other memory"]),
             "is_untied_on_rank_0": st.booleans(),
+            "is_repeated": st.booleans(),
             "thresholds": st.tuples(st.sampled_from([1, 13, 40, 1 << 20]), st.sampled_from([1, 50, 16 << 20])),
         }
     )
@@ -137,7 +139,8 @@ def reduced(values, op):
     return (total / COMM.size).astype(values.dtype) if op == "avg" else total
 
 
-def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thresholds):
+def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thresholds, is_repeated=False):
+    calls_of(COMM).packings.clear()
     initial = [values_of("int32" if op in BITWISE else dtype, COMM.rank, salt) for salt, dtype in enumerate(dtypes)]
     totals = [reduced(values, op) for values in initial]
     shift = 5  # elements between a pool and its shifted version
@@ -150,7 +153,11 @@ def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thres
     targets = sources if out in (None, "the same objects") else [view.of(result_pools) for view in views]
     expected = [library.get(pool).copy() for pool in result_pools]
     with mock.patch.multiple(fusion, UNPACKED_FROM=thresholds[0], PACK_BYTES=thresholds[1]):
+        if is_repeated:  # on other memory, so that the form is known and the overlaps are new
+            earlier = [view.of([*map(library.put, initial)]) for view in views]
+            hpcdist.allreduce(COMM, collection(earlier, kind), op, out=out and collection(earlier, kind))
         hpcdist.allreduce(COMM, collection(sources, kind), op, out=out and collection(targets, kind))
+    calls_of(COMM).packings.clear()  # they hold only for these thresholds
     for view, target in zip(views, targets, strict=True):
         np.testing.assert_allclose(library.get(target), view.of(totals), 1e-6)
         view.of(expected)[...] = view.of(totals)
