@@ -84,18 +84,13 @@ class Bucket:
         overlapping = np.flatnonzero((self._begin < flat_end) & (flat_address < self._end))
         if flat.nbytes and overlapping.size:
             raise ValueError(f"flat and tensors[{overlapping[0]}] share memory; they must not overlap")
-        pointers = np.uint64(self.on.address("the table of tensors", self._pointers))
-        target_and_source = (flat_address, pointers) if direction == "pack" else (pointers, flat_address)
-        tables = self.segments.offsets, self.segments.table, self.segments.tiles
         if self.segments.count:
-            kernel = f"{direction}_{flat.itemsize}"
-            self.on.launch("bucket", kernel, self.segments.blocks, (*target_and_source, *tables))
+            copy_tensors(direction, flat, self._pointers, self.segments)
 
 
-def copy_tensors(direction: str, flat: Any, tensors: Sequence[int], segments: Segments) -> None:
-    """Launch "pack" or "unpack" for tensors that are new in each call, given their addresses, which are not checked."""
+def copy_tensors(direction: str, flat: Any, pointers: Any, segments: Segments) -> None:
+    """Launch "pack" or "unpack" for the tensors whose addresses are in the device array `pointers`, unchecked."""
     on = segments.on
-    pointers = on.put(np.array(tensors, np.uint64))
     flat_and_table = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
     target_and_source = flat_and_table if direction == "pack" else flat_and_table[::-1]
     tables = segments.offsets, segments.table, segments.tiles

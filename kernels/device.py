@@ -22,7 +22,6 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist._version import require
-from hpcdist.util.caches import CUPY_CACHE, cupy_cache
 
 FOLDER = Path(__file__).resolve().parent
 ONE_AT_A_TIME = ("allreduce", "average", "combine", "update")  # so large that each kernel is compiled separately
@@ -156,6 +155,8 @@ def recorded(launcher: Callable[..., None], *arguments: Any) -> Launch | None:
 @cache
 def cupy_with_gpu() -> Any:
     """Import and return `cupy`. Raise RuntimeError if it is missing or too old, or finds no GPU."""
+    from hpcdist.util.caches import CUPY_CACHE, cupy_cache  # host programs start faster without it
+
     os.environ.update(cupy_cache(os.environ))
     try:
         cupy: Any = importlib.import_module("cupy")

@@ -2,7 +2,7 @@
 
 A call takes one of three paths, which differ from rank to rank:
 
-1. Plain NumPy arrays whose kind of call and size class this rank has seen go straight to compiled code; see `shortcut`.
+1. NumPy arrays whose kind of call and size class this rank has seen go straight to compiled code; see `shortcut`.
 2. Other host arrays are validated and converted in Python, and then run the same programs.
 3. Device arrays, and large arrays in shared memory, run bound plans; see `device_calls` and `plan_cache`.
 

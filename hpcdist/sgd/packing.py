@@ -166,6 +166,7 @@ class GpuBucket:
         if dtype.kind != "f" and dtype != values.dtype:
             return False
         packed = values if dtype == values.dtype else np.zeros_like(values, dtype)
-        copy_tensors("pack", packed, [*map(attrgetter("data.ptr"), arrays)], self._segments)
+        pointers = np.array([*map(attrgetter("data.ptr"), arrays)], np.uint64)
+        copy_tensors("pack", packed, self._segments.on.put(pointers), self._segments)
         np.multiply(packed, share, out=values, casting="unsafe")
         return True

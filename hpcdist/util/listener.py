@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hmac
 import json
-import secrets
+import os
 import socket
 import threading
 import time
@@ -212,7 +212,7 @@ def authenticate(connection: Connection, secret: bytes, listens: bool) -> None:
     Raises:
         OSError: If the peer does not know the secret or has disconnected.
     """
-    mine = secrets.token_bytes(NONCE)
+    mine = os.urandom(NONCE)
     connection.sendall(mine)
     peer_nonce = _receive_exactly(connection, NONCE)
     both = peer_nonce + mine if listens else mine + peer_nonce

@@ -7,7 +7,7 @@ import sys
 
 NOT_NEEDED = {
     *("click", "psutil", "numpy.ma", "torch", "numba", "llvmlite", "msgspec"),
-    *("csv", "difflib", "gzip", "subprocess", "tomllib"),
+    *("csv", "difflib", "gzip", "subprocess", "tomllib", "secrets", "shutil", "tempfile"),
     *("hpcdist.launch.launcher", "hpcdist.launch.supervisor", "hpcdist.util.parameters", "hpcdist.collectives.plan"),
 }
 

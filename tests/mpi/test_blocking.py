@@ -141,7 +141,7 @@ def test_a_small_strided_array_and_mpi4pys_operators_need_no_python(comm, monkey
 @several_ranks
 def test_known_calls_with_copies_or_counts_outlast_a_late_rank(comm):
     strided, received = np.ones((3, 2)).T, np.zeros(SIZE)
-    for delay in (0, 0.25):  # compiled code returns to Python after 0.2 s
+    for delay in (0.0, 0.25):  # compiled code returns to Python after 0.2 s
         time.sleep(delay * (RANK == LAST))
         hpcdist.allreduce(comm, strided)
         time.sleep(delay * (RANK == LAST))

@@ -208,7 +208,7 @@ def steps(library):
 
 
 def check_step(library, views, ties, is_nested, uses_ready, **options):
-    """Tied gradients count once for each parameter. Parameters that begin at one element are refused."""
+    """Tied gradients count once for each parameter. Parameters that share an element are refused."""
 
     def nest(arrays):
         return {"first": arrays[0], "rest": [{"w": array} for array in arrays[1:]]} if is_nested else [*arrays]
@@ -225,9 +225,10 @@ def check_step(library, views, ties, is_nested, uses_ready, **options):
         with pytest.raises(hpcdist.ArgumentError, match="the same array"):
             hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options)
         return
-    overlaps = ties == "parameters" and any(
-        {*one.elements} & {*other.elements} for one, other in combinations(views, 2)
-    )
+    if ties == "parameters" and any({*one.elements} & {*other.elements} for one, other in combinations(views, 2)):
+        with pytest.raises(hpcdist.ArgumentError, match="overlap"):
+            hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options)
+        return
     means = initial if ties == "gradients are the parameters" else [reduced(values, "avg") for values in own]
     with hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options) as optimizer:
         gradients = parameters if means is initial else nest([view.of(gradient_pools) for view in views])
@@ -237,7 +238,7 @@ def check_step(library, views, ties, is_nested, uses_ready, **options):
         optimizer.step(None if uses_ready else gradients)
     for view, original, (_, array) in zip(views, originals, tree.leaves_of(parameters), strict=True):
         expected = view.of(initial) - 0.5 * view.of(means)
-        for values in [array] if overlaps else [array, original]:
+        for values in (array, original):
             np.testing.assert_allclose(library.get(values), expected, atol=1e-6)
     np.testing.assert_array_equal([*map(library.get, gradient_pools)], own)
 
