@@ -121,8 +121,8 @@ class _UnequalCounts:
         self._rank = rank = executor.transport.rank
         self._size = size = executor.transport.size
         self._pack = Struct(f"{size + 1}q").pack
-        self._send_hashes = [identity_of(rank, peer) | 1 for peer in range(size)]
-        self._receive_hashes = [identity_of(peer, rank) | 1 for peer in range(size)]
+        self._weights = [identity_of(rank, peer) | 1 for peer in range(size)]  # of the sent and the received counts
+        self._weights += [-(identity_of(peer, rank) | 1) for peer in range(size)]
         gathered = np.zeros((size, 2), np.int64)
         self._largest, self._hashes = (column.data for column in gathered.T)
         self._gathering = RunArguments(address_of(gathered), address_of(gathered), length=gathered.size)
@@ -141,9 +141,9 @@ class _UnequalCounts:
         if given.collective != "alltoall":
             return source, source, max(sent), xxh3_64_intdigest(source) >> 1
         received = checked_counts("out_counts", given.out_counts, self._size)
-        balance = sum(map(mul, sent, self._send_hashes)) - sum(map(mul, received, self._receive_hashes))
-        self._largest[self._rank] = max(sent + received)
-        self._hashes[self._rank] = balance % MODULUS
+        both = sent + received
+        self._largest[self._rank] = max(both)
+        self._hashes[self._rank] = sum(map(mul, both, self._weights)) % MODULUS
         program = self._programs.get(GATHERING, 2 * self._size).loaded
         if not self._executor.run(program, self._gathering, self) or sum(self._hashes) % MODULUS:
             return None

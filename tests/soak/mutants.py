@@ -47,7 +47,7 @@ PARTS = {
     "interpreter (C)": ("kernels/engine", "engine.c waits.c reduce.c", (CALLS, UNIT, PLANS)),
     "arguments (C)": (
         "kernels/engine",
-        "buffers.c entries.c engine_object.c glue.c program.c runner.c shortcut.c",
+        "buffers.c entries.c engine_object.c glue.c packs.c program.c runner.c shortcut.c",
         (CALLS, UNIT, PLANS, DROPIN),
     ),
     "lowering": ("hpcdist/schedule", "stages.py unbound.py", (CALLS, UNIT, PLANS)),

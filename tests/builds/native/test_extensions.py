@@ -15,6 +15,7 @@ UNIT = (ROOT / "tests/unit/kernels/test_engine.py", ROOT / "tests/unit/kernels/t
 BLOCKING = ROOT / "tests/mpi/test_blocking.py"
 # The entries, the shortcuts, both kinds of transport, and the paths after an error.
 SAMPLE = "skip_python or own_part or ignored or invalid_call or interrupted or drops_its or watchdog"
+SAMPLE += " or lists_and or known_call"
 
 
 @pytest.fixture(scope="module")
