@@ -156,8 +156,11 @@ static inline Result run_entry(Runner *runner, const Entry *entry, PyObject *con
     PyArrayObject *buffer = (PyArrayObject *)arguments[BUFFER];
     PyArrayObject *out = (PyArrayObject *)arguments[OUT];
     const Holds *holds = entry->holds;
-    Call call = counts ? *counts : (Call){.key = (uint64_t)count};
-    call.count = count;
+    Call call = {.count = count, .key = (uint64_t)count};
+    if (counts) {
+        call = *counts;
+        call.count = count;
+    }
     if ((entry->is_even && count % entry->size) || (holds[0] && !locate(entry, SOURCE, buffer, part, &call)) ||
         (holds[1] && !locate(entry, TARGET, out, part, &call)) ||
         (holds[0] && holds[1] && !is_valid_pair(entry, buffer, out, &call))) {

@@ -49,7 +49,7 @@ static inline PyObject *find_engine(const ShortcutObject *self, PyObject *comm) 
 }
 
 /* Let Python finish a call that `enter` has left with the result `code`. */
-static Ok complete_call(const ShortcutObject *self, Result code, PyObject *const *values) {
+__attribute__((noinline)) static Ok complete_call(const ShortcutObject *self, Result code, PyObject *const *values) {
     PyObject *result = PyObject_CallFunction(self->complete, "iOOOOOOO", code, values[COMM], values[COLLECTIVE],
                                              values[BUFFER], values[OUT], values[OP], values[ALGORITHM], values[ROOT]);
     Py_XDECREF(result);
@@ -65,7 +65,8 @@ static PyObject *stand_in_for(PyObject *object) {
 }
 
 /* Try a refused call again with copies of its strided arrays. If it runs, set `code` to DONE. */
-static Ok run_on_copies(const ShortcutObject *self, EngineObject *engine, PyObject *const *values, Result *code) {
+__attribute__((noinline)) static Ok run_on_copies(const ShortcutObject *self, EngineObject *engine,
+                                                  PyObject *const *values, Result *code) {
     PyObject *copies[SLOTS];
     memcpy((void *)copies, (const void *)values, sizeof copies);
     copies[BUFFER] = stand_in_for(values[BUFFER]);
@@ -89,7 +90,7 @@ static Ok run_on_copies(const ShortcutObject *self, EngineObject *engine, PyObje
 }
 
 /* Pass a refused all-reduce of a list or dict straight to the engine's function. If it runs, set `code` to DONE. */
-static Ok run_fused(const EngineObject *engine, PyObject *const *values, Result *code) {
+__attribute__((noinline)) static Ok run_fused(const EngineObject *engine, PyObject *const *values, Result *code) {
     if (!engine->entries.fused || PyUnicode_CompareWithASCIIString(values[COLLECTIVE], "allreduce") != 0) {
         return true;
     }
