@@ -26,6 +26,7 @@ class Engine:
     awake_ns: int  # of one wait, after which it sleeps between its polls; 0 for never
     nap_ns: int  # the shortest such sleep, or 0 for the default
     mpi_error: int  # after MPI_FAILED
+    fused: Any  # gets `buffer`, `out`, `op` and `algorithm` of an all-reduce of a list or dict, until `clear_entries`
 
     def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:
         """`mpi` is a `transport.Library`, and `layout` a `Layout`."""
@@ -57,8 +58,8 @@ class Engine:
     def clear_entries(self) -> None:
         """Remove all entries."""
 
-    def enter(self, collective: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, /) -> int:
-        """Begin and resume a blocking call, or return REFUSED if no entry takes its arguments as they are."""
+    def enter(self, name: str, buffer: Any, out: Any, op: Any, algorithm: Any, root: Any, counts: Any, /) -> int:
+        """Begin and resume a blocking call with `AgreedCounts` or None. Return REFUSED if no entry takes it."""
 
 class Graph:
     """Runs one device graph. Every method but `position` may release the GIL."""
@@ -106,6 +107,12 @@ def add_or_match(no_offer: bytes, left: Any, right: Any, /) -> Any:
 
 def sum_objects(bound: tuple, /, *arguments: Any, **keywords: Any) -> Any:
     """Run a lowercase `allreduce`. `bound` has its Python version, mpi4py's, MPI.SUM, the addition and `no_offer`."""
+
+def hash_members(collection: object, /) -> int:
+    """Hash all that validation reads of a list, tuple or dict of scalars and contiguous NumPy arrays, or return 0."""
+
+def copy_members(arrays: Any, keys: tuple[Any, ...], pack: Any, unpacks: bool, /) -> Any:
+    """Copy the contiguous NumPy `arrays` with these `keys` into `pack` or out of it, and return `pack`."""
 
 def as_method(function: Callable[..., Any], /) -> Any:
     """Return a descriptor that binds `function` to an instance."""

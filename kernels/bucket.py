@@ -84,18 +84,14 @@ class Bucket:
         overlapping = np.flatnonzero((self._begin < flat_end) & (flat_address < self._end))
         if flat.nbytes and overlapping.size:
             raise ValueError(f"flat and tensors[{overlapping[0]}] share memory; they must not overlap")
-        pointers = np.uint64(self.on.address("the table of tensors", self._pointers))
-        target_and_source = (flat_address, pointers) if direction == "pack" else (pointers, flat_address)
-        tables = self.segments.offsets, self.segments.table, self.segments.tiles
         if self.segments.count:
-            kernel = f"{direction}_{flat.itemsize}"
-            self.on.launch("bucket", kernel, self.segments.blocks, (*target_and_source, *tables))
+            copy_tensors(direction, flat, self._pointers, self.segments)
 
 
-def gather(flat: Any, sources: Sequence[int], segments: Segments) -> None:
-    """Pack tensors that are new in each call into `flat`, given their addresses. The caller has checked them."""
+def copy_tensors(direction: str, flat: Any, pointers: Any, segments: Segments) -> None:
+    """Launch "pack" or "unpack" for the tensors whose addresses are in the device array `pointers`, unchecked."""
     on = segments.on
-    pointers = on.put(np.array(sources, np.uint64))
-    target_and_source = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
+    flat_and_table = np.uint64(on.address("flat", flat)), np.uint64(on.address("the table of tensors", pointers))
+    target_and_source = flat_and_table if direction == "pack" else flat_and_table[::-1]
     tables = segments.offsets, segments.table, segments.tiles
-    on.launch("bucket", f"pack_{flat.itemsize}", segments.blocks, (*target_and_source, *tables))
+    on.launch("bucket", f"{direction}_{flat.itemsize}", segments.blocks, (*target_and_source, *tables))

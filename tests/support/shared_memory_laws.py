@@ -19,6 +19,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.collectives import fusion
+from hpcdist.collectives.blocking import calls_of
 from hpcdist.sgd import tree
 
 COMM = MPI.COMM_WORLD
@@ -124,6 +125,7 @@ def calls(library):
             "kind": st.sampled_from([dict, list, tuple]),
             "out": st.sampled_from([None, None, "the same objects", "the same memory", "shifted", "other memory"]),
             "is_untied_on_rank_0": st.booleans(),
+            "is_repeated": st.booleans(),
             "thresholds": st.tuples(st.sampled_from([1, 13, 40, 1 << 20]), st.sampled_from([1, 50, 16 << 20])),
         }
     )
@@ -137,7 +139,8 @@ def reduced(values, op):
     return (total / COMM.size).astype(values.dtype) if op == "avg" else total
 
 
-def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thresholds):
+def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thresholds, is_repeated=False):
+    calls_of(COMM).packings.clear()
     initial = [values_of("int32" if op in BITWISE else dtype, COMM.rank, salt) for salt, dtype in enumerate(dtypes)]
     totals = [reduced(values, op) for values in initial]
     shift = 5  # elements between a pool and its shifted version
@@ -150,7 +153,11 @@ def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thres
     targets = sources if out in (None, "the same objects") else [view.of(result_pools) for view in views]
     expected = [library.get(pool).copy() for pool in result_pools]
     with mock.patch.multiple(fusion, UNPACKED_FROM=thresholds[0], PACK_BYTES=thresholds[1]):
+        if is_repeated:  # on other memory, so that the form is known and the overlaps are new
+            earlier = [view.of([*map(library.put, initial)]) for view in views]
+            hpcdist.allreduce(COMM, collection(earlier, kind), op, out=out and collection(earlier, kind))
         hpcdist.allreduce(COMM, collection(sources, kind), op, out=out and collection(targets, kind))
+    calls_of(COMM).packings.clear()  # they hold only for these thresholds
     for view, target in zip(views, targets, strict=True):
         np.testing.assert_allclose(library.get(target), view.of(totals), 1e-6)
         view.of(expected)[...] = view.of(totals)
@@ -201,7 +208,7 @@ def steps(library):
 
 
 def check_step(library, views, ties, is_nested, uses_ready, **options):
-    """Tied gradients count once for each parameter. Parameters that begin at one element are refused."""
+    """Tied gradients count once for each parameter. Parameters that share an element are refused."""
 
     def nest(arrays):
         return {"first": arrays[0], "rest": [{"w": array} for array in arrays[1:]]} if is_nested else [*arrays]
@@ -218,9 +225,10 @@ def check_step(library, views, ties, is_nested, uses_ready, **options):
         with pytest.raises(hpcdist.ArgumentError, match="the same array"):
             hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options)
         return
-    overlaps = ties == "parameters" and any(
-        {*one.elements} & {*other.elements} for one, other in combinations(views, 2)
-    )
+    if ties == "parameters" and any({*one.elements} & {*other.elements} for one, other in combinations(views, 2)):
+        with pytest.raises(hpcdist.ArgumentError, match="overlap"):
+            hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options)
+        return
     means = initial if ties == "gradients are the parameters" else [reduced(values, "avg") for values in own]
     with hpcdist.DistributedOptimizer(COMM, parameters, "sgd", 0.5, **options) as optimizer:
         gradients = parameters if means is initial else nest([view.of(gradient_pools) for view in views])
@@ -230,7 +238,7 @@ def check_step(library, views, ties, is_nested, uses_ready, **options):
         optimizer.step(None if uses_ready else gradients)
     for view, original, (_, array) in zip(views, originals, tree.leaves_of(parameters), strict=True):
         expected = view.of(initial) - 0.5 * view.of(means)
-        for values in [array] if overlaps else [array, original]:
+        for values in (array, original):
             np.testing.assert_allclose(library.get(values), expected, atol=1e-6)
     np.testing.assert_array_equal([*map(library.get, gradient_pools)], own)
 
