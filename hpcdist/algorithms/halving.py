@@ -36,24 +36,9 @@ def halving_step(power: int, distance: int) -> Step:
     return Step.of(Rows.of(rank, rank ^ distance, np.where(gives_lower, first, first + half), count=half, reduce=True))
 
 
-def quartering_step(power: int, distance: int) -> Step:
-    """Return the step that does the work of the halving steps at `distance` and at twice that, with three partners."""
-    rank = np.tile(np.arange(power), 3)
-    partner = rank ^ np.repeat([distance, 2 * distance, 3 * distance], power)
-    quarter = power // (4 * distance)
-    kept = quarter * bit_reversed(distance.bit_length() + 1)[partner % (4 * distance)]
-    return Step.of(Rows.of(rank, partner, kept, count=quarter, reduce=True))
-
-
-def halving_steps(power: int, radix: int = 2) -> tuple[Step, ...]:
+def halving_steps(power: int) -> tuple[Step, ...]:
     """Return the steps of a recursive-halving reduce-scatter for `power` = 2**k ranks, nearest partner first."""
-    if radix not in (2, 4):
-        raise ValueError(f"the radix of halving_doubling must be 2 or 4, got {radix}.")
-    distances = (1 << k for k in range(0, power.bit_length() - 1, radix // 2))
-    return tuple(
-        quartering_step(power, distance) if radix == 4 and 4 * distance <= power else halving_step(power, distance)
-        for distance in distances
-    )
+    return tuple(halving_step(power, 1 << k) for k in range(power.bit_length() - 1))
 
 
 def fold(size: int, chunks: int) -> Step:

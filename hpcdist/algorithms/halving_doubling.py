@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hpcdist.algorithms.halving import bit_reversed, fold, halving_steps, kept_by_fold, largest_power
+from hpcdist.algorithms.recursive_multiplying import RADIX, quartering
 from hpcdist.schedule.algebra import Phases, mirror, relabel, then
 from hpcdist.schedule.ir import Schedule, reduce_scatter_to
 
@@ -12,14 +13,19 @@ from hpcdist.schedule.ir import Schedule, reduce_scatter_to
 def scatter_reduce(size: int, radix: int = 2) -> Schedule:
     """Build the reduce-scatter phase: recursive halving among p = 2**k ranks.
 
-    The other size - p ranks first reduce their whole buffer into a neighbour, and are then idle.
+    The other size - p ranks first reduce their whole buffer into a neighbour, and are then idle. For `radix` 4,
+    see `quartering`.
 
     Steps: log2(p), and 1 more if size != p.
     Bytes sent per rank: (p - 1) / p * nbytes by the p active ranks, nbytes by the others.
     """
+    if radix == RADIX:
+        return quartering(size)
+    if radix != 2:
+        raise ValueError(f"the radix of halving_doubling must be 2 or {RADIX}, got {radix}.")
     p = largest_power(size)
     halving = Schedule(
-        "halving scatter_reduce", p, p, halving_steps(p, radix), reduce_scatter_to(bit_reversed(p.bit_length() - 1))
+        "halving scatter_reduce", p, p, halving_steps(p), reduce_scatter_to(bit_reversed(p.bit_length() - 1))
     )
     if size == p:
         return replace(halving, alike=True)
@@ -40,9 +46,9 @@ def all_gather(size: int, radix: int = 2) -> Schedule:
 def halving_doubling(size: int, *, radix: int = 2) -> Schedule:
     """Build an all-reduce by recursive halving and doubling (Rabenseifner's algorithm), for any number of ranks.
 
-    Steps: 2 log2(p), and 2 more if size != p, with p the largest power of two <= size. With `radix` 4, a
-    rank has three partners per step, and p ranks need half as many steps.
+    Steps: 2 log2(p), and 2 more if size != p, with p the largest power of two <= size.
     Bytes sent per rank: 2 (p - 1) / p * nbytes. If size != p, ranks paired with a surplus rank send nbytes more.
+    With `radix` 4, there are 2 ceil(log2(size) / 2) steps, and no rank is idle or sends its whole buffer.
     Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
     2005.
     """

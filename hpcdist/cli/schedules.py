@@ -342,7 +342,7 @@ def _sizes(text: str) -> list[int]:
     "--gap",
     type=float,
     help="Seconds added by each message after the first that a rank sends or receives in one schedule step (the g of "
-    "LogP).  [default: --alpha]",
+    "LogP).  [default: --alpha / 5]",
 )
 @click.option(
     "--burst",
@@ -382,7 +382,8 @@ def predict(
     """
     nodes = _topology(ranks, ranks_per_node, topology)
     _warn_about_bandwidths(parameters)
-    for name in (*names, *(algorithms.ALLREDUCE if explain or not names else ())):
+    usual = (*algorithms.ALLREDUCE, *radix.candidates(len(set(nodes or range(ranks))), ranks, nbytes))
+    for name in (*names, *(usual if explain or not names else ())):
         if not custom.is_code(name):
             limits.check_predict(_builder(name, nodes), ranks)
     given = model is not None or any(value is not None for value in parameters.values())
@@ -413,7 +414,7 @@ def predict(
     for head in ("steps", "messages", "sent [x nbytes]", "time [us]", "busbw [GB/s]"):
         times.add_column(head, justify="right")
     rows, remarks = [], []
-    for name in names or algorithms.ALLREDUCE:
+    for name in names or usual:
         if name == "hierarchical" and nodes is None:
             remarks.append("hierarchical: skipped: it needs --ranks-per-node or --topology")
             continue

@@ -35,7 +35,7 @@ from hpcdist.collectives.executor.host.banks import BANK_NBYTES, Banks, buffer_n
 from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.collectives.programs import conversions_for, identity_of
 from hpcdist.collectives.signature import Signature, compare
-from hpcdist.collectives.size_classes import MAX_RIDING, CallKind, SizeClass, SizeClasses
+from hpcdist.collectives.size_classes import CallKind, SizeClass, SizeClasses
 from hpcdist.collectives.tuning.auto import load_selection
 from hpcdist.device.buffers import address_of, is_read_only
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
@@ -45,6 +45,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.schedule.hierarchy import hierarchy_of
+from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
@@ -156,7 +157,7 @@ class BlockingCalls:
             banks.processes = [probe.process for probe in node_probes]
         self.not_bounced = not_bounced
         self.is_one_node = len(node_probes) == transport.size
-        payload_nbytes = 0 if self.is_one_node else MAX_RIDING
+        payload_nbytes = 0 if self.is_one_node else EAGER_MESSAGE
         self.executor = Executor(transport, transport.take_tag(), compiled, banks, payload_nbytes=payload_nbytes)
         self.programs = SizeClasses(self.executor, not_bounced)
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse

@@ -31,6 +31,7 @@ def resolve(
     link_rate: float | None = None,
     collective: str = "allreduce",
     one_partner: bool = False,
+    is_call: bool = False,
 ) -> Choice:
     """Choose a plan's algorithm for "auto". Ranks with the same table and arguments get the same result.
 
@@ -47,6 +48,7 @@ def resolve(
         link_rate: The rate of the links between nodes in bytes/s, if it is known.
         collective: The name of the collective.
         one_partner: Whether to leave out the algorithms with several partners per step.
+        is_call: Whether to choose for a blocking call on host arrays instead, whose same-call check can carry data.
 
     Returns:
         The algorithm, the segment size and the reason for the choice.
@@ -69,7 +71,7 @@ def resolve(
     info = CallInfo(
         signature, nodes, nodes, compiled=True, device=device, nics=nics, not_nccl=None, link_rate=link_rate
     )
-    situation = Situation(replace(info, one_partner=one_partner), selection, path, "", sharing)
+    situation = Situation(replace(info, one_partner=one_partner, serves_smaller=is_call), selection, path, "", sharing)
     decision = decide_in(situation)
     segment = None
     if situation.rule and decision.source in Source.RULES:

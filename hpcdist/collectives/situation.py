@@ -19,7 +19,7 @@ from hpcdist.collectives.call_info import (
 from hpcdist.collectives.signature import REDUCING, Signature
 from hpcdist.collectives.tuning import racks
 from hpcdist.collectives.tuning.auto import require_runnable
-from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL, Choice, Source
+from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER
 from hpcdist.errors import ArgumentError
@@ -146,15 +146,8 @@ class Situation:
 
     @property
     def fitted_model(self) -> Model | None:
-        """The table's cost model, if it was fitted at the call's level.
-
-        After a rule that was passed over, only an all-reduce of hpcdist's own uses it. Stored runs depend on that.
-        """
-        if self.table is None:
-            return None
-        if self.rule and (self.rule.algorithm in LIBRARIES or not self.is_allreduce):
-            return None
-        return self.table.model_for(self.nodes)
+        """The table's cost model, if it was fitted at the call's level."""
+        return self.table.model_for(self.nodes) if self.table else None
 
     def missing_rule(self) -> str | None:
         """Return a note if there is a table, and none of its rules applies."""

@@ -36,9 +36,6 @@ if TYPE_CHECKING:
 
 SMALLEST_CLASS = 256  # bytes; the upper limits of the size classes are the powers of two from here up
 RIDING = 1 << 13  # bytes up to which "auto" sends the data with the check, if the ranks share no memory
-MAX_RIDING = radix.MAX_RIDING
-CHECK_PATTERN = radix.DOUBLING  # within a node; between nodes, the check has the same bits in fewer steps
-RIDERS = (CHECK_PATTERN, radix.WHOLE_ARRAYS)  # the algorithms that the check can stand in for
 
 
 class CallKind(NamedTuple):
@@ -131,7 +128,7 @@ class SizeClasses:
         banks = self._executor.banks
         own_node = banks.node if banks else None
         is_doubling = len(leaders) <= 2 or radix.keeps_doubling(len(first_ranks), len(topology))
-        pattern = CHECK_PATTERN if is_doubling else radix.WHOLE_ARRAYS
+        pattern = radix.DOUBLING if is_doubling else radix.WHOLE_ARRAYS
         return CheckPattern(own_node, leaders, algorithms.allreduce(pattern, len(leaders)))
 
     @cached_property
@@ -139,6 +136,16 @@ class SizeClasses:
         """Whether data that is piggybacked on the check is added in the canonical order."""
         size = self._transport.size
         return len(self._check.leaders) == size and has_canonical_order(algorithms.recursive_doubling(size))
+
+    @cached_property
+    def _allreduce_limits(self) -> list[int]:
+        """The sizes in bytes above which the check between nodes carries less of an all-reduce."""
+        transport = self._transport
+        nodes = len(set(transport.topology))
+        if not 2 < nodes == transport.size:
+            return [radix.riding_limit(nodes)]
+        model = levels.nominal_model(transport.nics, transport.link_rate)
+        return [limit for limit in (radix.crossover(nodes, model), radix.scattering_limit(nodes)) if limit]
 
     def bare_check(self, name: str, identity: int) -> TypedProgram:
         """Return a program that only checks that all ranks make the same call."""
@@ -174,13 +181,15 @@ class SizeClasses:
     def _limits(self, kind: CallKind, count: int) -> tuple[int, int]:
         """Return the smallest and the largest count of the size class of `count`.
 
-        Classes end at powers of two, and wherever a size range of the selection table ends.
+        Classes end at powers of two, where the check stops carrying an all-reduce, and where a table's ranges end.
         """
         unit_nbytes = kind.signature(1).nbytes
         nbytes = count * unit_nbytes
         power_above = max(SMALLEST_CLASS, 1 << (nbytes - 1).bit_length())
         power_below = power_above // 2 if power_above > SMALLEST_CLASS else -1  # the first class includes 0 bytes
         ends = [power_above, power_below]
+        if kind.collective == "allreduce":
+            ends += self._allreduce_limits
         if kind.uses_table and self.table:
             ends += self._table_limits(self.table, kind)
         previous_end = max(end for end in ends if end < nbytes)
@@ -265,13 +274,18 @@ class SizeClasses:
         size = self._transport.size
         is_among_all = len(self._check.leaders) == size and self._check.between.name == radix.WHOLE_ARRAYS
         is_quartering = (decision.signature.call, decision.signature.algorithm) == ("allreduce", radix.QUARTERING)
-        return is_among_all and is_quartering and radix.scatters_with_check(size, nbytes)
+        return is_among_all and is_quartering and nbytes <= radix.scattering_limit(size)
 
     def _piggybacks(self, signature: Signature, decision: Decision, nbytes: int) -> bool:
         """Return whether a call's `nbytes` bytes are sent with the messages of the same-call check."""
+        size = self._transport.size
         leaders = len(self._check.leaders)
+        pattern = self._check.between.name
         sends_no_messages = leaders == 1 and decision.bounced
-        if sends_no_messages or signature.call == "alltoall" or nbytes > MAX_RIDING:
+        nodes = len(set(self._transport.topology))
+        is_allreduce = signature.call == "allreduce"
+        limit = radix.riding_limit(nodes) if is_allreduce else radix.MAX_RIDING
+        if sends_no_messages or signature.call == "alltoall" or nbytes > limit:
             return False
         if algorithms.is_reproducible(signature.algorithm):
             is_small = nbytes <= RIDING or decision.signature.algorithm.endswith(EXCHANGE)
@@ -279,17 +293,13 @@ class SizeClasses:
         if prediction := decision.by_levels:
             if self._transport.any_oversubscribed and signature.algorithm == AUTO:
                 return True  # each further wait would cost a round of the scheduler
-            if signature.algorithm not in (
-                AUTO,
-                algorithms.SHARED,
-                *(f"{algorithms.SHARED}:{name}" for name in RIDERS),
-            ):
+            in_check_order = (f"{algorithms.SHARED}:{name}" for name in radix.RIDERS)
+            if signature.algorithm not in (AUTO, algorithms.SHARED, *in_check_order):
                 return False
-            return levels.riding_seconds(decision.hierarchy, nbytes, decision.model) <= prediction.seconds
-        if (
-            decision.signature.algorithm in (CHECK_PATTERN, self._check.between.name)
-            and leaders == self._transport.size
-        ):
+            return levels.riding_seconds(decision.hierarchy, nbytes, decision.model, pattern) <= prediction.seconds
+        if decision.signature.algorithm in (radix.DOUBLING, pattern) and leaders == size:
             return True  # the check has the bits of the chosen algorithm
+        if is_allreduce and decision.model and nodes == size:
+            return False  # the choice has counted the check
         may_override = signature.algorithm == AUTO and decision.source is not Source.EXACT_RULE
         return may_override and nbytes <= RIDING and bool(self._not_bounced)

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 
 from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule, Transfer
-from hpcdist.schedule.unbound import MAILBOXES, NOWHERE, Action, Instruction, Node, Place, Region
+from hpcdist.schedule.unbound import INBOXES, MAILBOXES, NOWHERE, Action, Instruction, Node, Place, Region
 
-_INBOXES = [Place(Region.MAILBOX, number) for number in range(MAILBOXES // 2)]
-_OUTBOXES = [Place(Region.MAILBOX, number) for number in range(MAILBOXES // 2, MAILBOXES)]
+_INBOXES = [Place(Region.MAILBOX, number) for number in range(INBOXES)]
+_OUTBOXES = [Place(Region.MAILBOX, number) for number in range(INBOXES, MAILBOXES)]
 
 
 def barrier_phases(node: Node) -> int:
@@ -77,7 +77,7 @@ def scattering_barrier(scatter: Schedule, rank: int, factor: float) -> list[Inst
     for step, rows in scatter.rows_of(rank):
         received, sent = _in_and_out(rows, rank, scatter.size)
         sends = []
-        for row, outbox in zip(sent, _OUTBOXES, strict=False):
+        for row, outbox in zip(sent, _OUTBOXES[: len(sent)], strict=True):
             data = own._replace(unit=row.src_chunk)
             instructions.append(Instruction(Action.COMBINE, step, row.count, data, (data,), (outbox,)))
             sends.append(Instruction(Action.SEND_CHECK, step, row.count, data, (outbox,), peer=row.dst))

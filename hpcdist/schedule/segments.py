@@ -7,6 +7,7 @@ from a GPU.
 from __future__ import annotations
 
 SEGMENT = 4 << 20  # bytes; the default
+EAGER_MESSAGE = 60 << 10  # bytes that Open MPI sends over TCP without a rendezvous, unless its eager limit is changed
 
 # Over TCP, messages within the eager limit keep both directions of a link busy; see `mpi.quirks.eager_limit`. They cost
 # two more copies, so on fast links, where the core is the limit, large arrays take up to 1.5 times as long with them.

@@ -257,16 +257,15 @@ def riding_with_check(
 def scattering_with_check(schedule: Schedule, rank: int, sizes: Sizes, average: bool = False) -> UnboundProgram:
     """Build the program of an all-reduce whose scatter-reduce is sent with the check. No output is written before that.
 
-    The number of ranks is a power of two, and the first half of `schedule` has the messages of the check's pattern.
+    The first half of `schedule` has the messages of the check's pattern.
     """
     half = len(schedule.steps) // 2
-    check = scattering_barrier(
-        replace(schedule, steps=schedule.steps[:half]), rank, 1 / schedule.size if average else 1
-    )
+    prescale = prescale_for(schedule.size) if average else 1
+    divisor = schedule.size / prescale if average else 1.0
+    check = scattering_barrier(replace(schedule, steps=schedule.steps[:half]), rank, 1 / prescale)
     own = np.arange(schedule.chunks) == check[-1].extent.unit
-    scatter = Stage(
-        (*check, Instruction(Action.VERDICT), *copies(half, own, Region.WORK, Region.TARGET)), schedule.chunks
-    )
+    unload = (instruction._replace(divisor=divisor) for instruction in copies(half, own, Region.WORK, Region.TARGET))
+    scatter = Stage((*check, Instruction(Action.VERDICT), *unload), schedule.chunks)
     units = sizes.units(schedule)
     program = lower(schedule, rank, units.chunk_map, units.segments, steps=range(half, 2 * half))
     gather = message_stage(program, units, Contents(own, Region.TARGET))

@@ -38,8 +38,9 @@ BANK_HEADER = 128  # bytes before a bank's cells, unless these fit next to the f
 CACHE_LINE = 64  # bytes; larger cells are whole lines
 LAST_PHASE = 0xFFFFFF
 CHECK_HEADER = 16  # bytes before the payload of a check message
-# For the check messages of one step: three incoming ones, and three outgoing ones with their own payloads.
-MAILBOXES = 6
+# For the check messages of one step: three incoming ones, and up to six outgoing ones with their own payloads.
+INBOXES = 3
+MAILBOXES = 9
 
 
 class Region(IntEnum):

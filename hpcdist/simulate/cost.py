@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import asdict, dataclass
+from itertools import groupby
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step, each_chunk
+from hpcdist.schedule.segments import EAGER_MESSAGE
 
 MAX_TRANSFERS = 3 * 10**8  # limit on the transfers to analyse; more would take minutes
 FEW_TRANSFERS = 1 << 15  # ranks times steps, up to which `traffic` reads every step
 SIEVE = 1 << 20  # size of the hash filter in `_mutual`
+
+# The time of a further message in a step, over that of the first. On InfiniBand, barriers of radix 2, 4 and 8 give 0.16
+# to 0.22 (github.com/openucx/ucc/pull/915). Over TCP at 10 Gbit/s, osu_bw sends a small message every 2 to 3.2 us, or
+# 0.08 to 0.13 of the model's latency (github.com/open-mpi/ompi/pull/3421, github.com/pmodels/mpich/issues/2635).
+FURTHER_MESSAGE = 0.2
+# The part of a long message's time in which its receiver already forwards it. The engine waits for segments in a
+# fixed order; on links with a latency, binary blocks gains about half of what any order would.
+FORWARDED = 0.5
 
 
 @dataclass(frozen=True)
@@ -38,8 +48,8 @@ class Model:
         burst: Token-bucket size of a link [bytes]: the amount that an idle link can send faster than its rate, as on
             virtual machines.
         burst_beta: Transfer time during a burst [s/byte].
-        gap: Time for each further message that a rank sends or receives in a step, the g of LogP [s]. It is below
-            `alpha` if messages overlap. Default: `alpha`.
+        gap: Time for each further message that a rank sends or receives in a step, the g of LogP [s]. For the rest
+            of `alpha`, a message is in flight and occupies neither rank. Default: a fifth of `alpha`.
     """
 
     alpha: float = 5e-6
@@ -67,7 +77,11 @@ class Model:
         further = messages - first
         if self.lone_part < 1:  # the latency that comes from shared cores depends on the messages of all ranks
             further = further + (1 - self.lone_part) * (further.mean() - further) * (messages > 0)
-        return alpha * first + min(alpha, alpha if self.gap is None else self.gap) * further
+        return alpha * first + (alpha - self.in_flight(alpha)) * further
+
+    def in_flight(self, alpha: float) -> float:
+        """Return the seconds of a message's latency `alpha` in which its sender and its receiver can do other work."""
+        return max(0.0, alpha - (FURTHER_MESSAGE * self.alpha if self.gap is None else self.gap))
 
     def alpha_beside(self, others: float) -> float:
         """Return the latency of one message in seconds under load.
@@ -88,7 +102,7 @@ class Model:
     def inside(self) -> Model:
         """Return the cost model for ranks that are all on one node."""
         alpha = self.alpha if self.node_alpha is None else self.node_alpha
-        return Model(alpha, self.beta if self.node_beta is None else self.node_beta, self.gamma)
+        return Model(alpha, self.beta if self.node_beta is None else self.node_beta, self.gamma, gap=alpha)
 
     @property
     def pair_surcharge(self) -> float:
@@ -237,10 +251,11 @@ def predict(
 ) -> float:
     """Predict the time of a schedule with the cost model.
 
-    Each rank has its own clock. In a step, a rank waits for its senders, then spends alpha on the first message, the
-    gap on each further one, beta per byte and gamma per byte reduced. Sending and receiving overlap. Ranks that are
-    idle in a step do not wait, so the blocks of binary_blocks advance independently. Token buckets start empty, as in
-    back-to-back all-reduces.
+    A rank's messages of one step take alpha for the first, the gap for each further one, and beta per byte. Their
+    receivers then spend gamma per byte reduced. Steps overlap as in the engine: a rank sends once it has received its
+    earlier messages and its link is free, and waits neither for the receiver nor for the arrival. Long messages are
+    forwarded segment by segment: by a rank that has only received, and in steps that repeat, as in a ring. Where
+    ranks share a link, nothing overlaps on it. Token buckets start empty, as in back-to-back calls.
 
     Args:
         schedule: The schedule to evaluate.
@@ -272,21 +287,47 @@ def predict(
             model.start(counts.messages[:1], model.alpha, counts.begun[:1])[0]
             + per_chunk * (model.beta * counts.sent[0] + model.gamma * counts.reduced[0])
             + per_chunk * surcharge * exchanged
+            - sum(hidden for _, hidden in _pipeline(schedule, per_chunk, model))
         )
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
     _check_size(schedule, per_rank or len(schedule.steps))
     node = np.unique(node, return_inverse=True)[1]
     link = _link_of_each_rank(node, max(1, nics)) if nodes < schedule.size else np.arange(nodes)
-    clock, links_by_direction = np.zeros(schedule.size), [_Links(model, int(link.max()) + 1) for _ in ("out", "in")]
+    clocks = np.zeros((2, schedule.size))  # when each rank can send the first and the last segment of a message
+    outgoing, incoming = (_Links(model, int(link.max()) + 1) for _ in range(2))
     known: dict[Hashable, _StepCost] = {}
-    for step in schedule.steps:
+    for step, hidden in _pipeline(schedule, per_chunk, model):
         step_cost = known.get(step.pattern)
         if step_cost is None:
             step_cost = _StepCost(_messages(step.rows()), per_chunk, model, node, link)
             if step.pattern is not None:
                 known[step.pattern] = step_cost
-        clock = step_cost.advance(clock, links_by_direction)
-    return float(clock.max())
+        clocks = step_cost.advance(clocks, outgoing, incoming, hidden)
+    return float(clocks.max())
+
+
+def _pipeline(schedule: Schedule, per_chunk: float, model: Model) -> Iterator[tuple[Step, float]]:
+    """Yield each step with the seconds of its latency that segments hide.
+
+    If a step repeats the messages of the one before, its first segment leaves while the others still arrive. The
+    messages of rank 0 stand for all.
+    """
+    previous: list[tuple[int, int, int]] = []
+    for _, run in groupby(schedule.steps, lambda step: id(step) if step.pattern is None else step.pattern):
+        first, *others = run
+        rows = _messages(first.rows_of(0))
+        messages = sorted(zip(rows.src.tolist(), rows.dst.tolist(), rows.count.tolist(), strict=True))
+        shortest = per_chunk * min(rows.count, default=0)
+        hidden = min(float(_head_start(shortest, model)), model.in_flight(model.alpha))
+        yield first, hidden if messages == previous else 0.0
+        yield from ((step, hidden) for step in others)
+        previous = messages
+
+
+def _head_start(nbytes: NDArray | float, model: Model) -> NDArray:
+    """Return the seconds by which a receiver can forward a message before all its segments have arrived."""
+    overlaps = model.in_flight(model.alpha) > 0 and not model.burst
+    return np.maximum(0, nbytes - EAGER_MESSAGE) * (FORWARDED * model.beta if overlaps else 0.0)
 
 
 def _link_of_each_rank(node: Ints, nics: int) -> Ints:
@@ -303,6 +344,7 @@ class _Links:
         self.bursts = bool(self.burst and self.beta > self.burst_beta)
         self.saved = np.zeros(nodes)  # bytes
         self.since = np.zeros(nodes)  # time at which `saved` was last updated [s]
+        self.free: NDArray | float = 0.0  # time from which each rank can use its link again [s]
 
     def carry(self, start: NDArray, nbytes: NDArray) -> NDArray:
         """Return the seconds that each link needs to send `nbytes` from time `start`, and deduct the tokens used."""
@@ -374,17 +416,22 @@ class _Direction:
         self.alone = within_node + model.start(messages, alpha_in_parallel)
         self.crosses, self.link, links = messages > 0, step.link, int(step.link.max()) + 1
         self.shares_links = step.nodes < size  # otherwise rank i has link i
+        self.in_flight = 0.0 if self.shares_links else model.in_flight(alpha_in_parallel) * self.crosses
+        self.seconds: NDArray | None = None
         used = self.link[rank] if self.shares_links else rank
         self.nbytes = np.bincount(used, nbytes, links)
         self.surcharge = np.bincount(used, model.pair_surcharge * nbytes * mutual, links) if mutual.any() else 0.0
 
-    def seconds(self, ready: NDArray, links: _Links) -> NDArray:
-        """Return the seconds that each rank is busy, given that several ranks share a link."""
-        start = np.zeros(len(self.nbytes))
-        if links.bursts:
-            np.maximum.at(start, self.link[self.crosses], (ready + self.alone)[self.crosses])
-        shared = links.carry(start, self.nbytes) + self.surcharge
-        return self.alone + (np.where(self.crosses, shared[self.link], 0.0) if self.shares_links else shared)
+    def finish(self, ready: NDArray, links: _Links, hidden: float) -> NDArray:
+        """Return when each rank's messages have arrived if they start at `ready`, and occupy `links` with them."""
+        if self.seconds is None or links.bursts:  # only token buckets make it depend on the clock
+            start = np.zeros(len(self.nbytes))
+            if links.bursts:
+                np.maximum.at(start, self.link[self.crosses], (ready + self.alone)[self.crosses])
+            shared = links.carry(start, self.nbytes) + self.surcharge
+            self.seconds = self.alone + (np.where(self.crosses, shared[self.link], 0) if self.shares_links else shared)
+        links.free = ready + self.seconds - self.in_flight
+        return links.free + np.maximum(0.0, self.in_flight - hidden)
 
 
 class _StepCost:
@@ -398,21 +445,21 @@ class _StepCost:
         inside = node[rows.src] == node[rows.dst] if self.nodes < len(node) else np.zeros(len(rows), bool)
         mutual = _mutual(rows) if model.pair_surcharge else np.zeros(len(rows), bool)
         self.out, self.into = (_Direction(rank, nbytes, inside, mutual, self) for rank in (rows.src, rows.dst))
-        self.busy: NDArray | None = None
         self.reducing = np.bincount(rows.dst, model.gamma * nbytes * rows.reduce, len(node))
+        self.lead = np.bincount(rows.dst, _head_start(nbytes, model) * (self.nodes == len(node)), len(node))
+        self.lead[rows.src] = 0
 
-    def advance(self, clock: NDArray, links_by_direction: list[_Links]) -> NDArray:
-        """Return the time in seconds at which each rank finishes this step, given the time at which it gets there.
-
-        `links_by_direction` holds the state of the nodes' (outgoing, incoming) network links, and is updated.
-        """
+    def advance(self, clocks: NDArray, outgoing: _Links, incoming: _Links, hidden: float) -> NDArray:
+        """Return the clocks after this step, and update the links. `hidden` seconds of its latency have passed."""
         if not len(self.rows):
-            return clock
-        ready = clock.copy()
-        np.maximum.at(ready, self.rows.dst, clock[self.rows.src])
-        outgoing, incoming = links_by_direction
-        if self.busy is None or outgoing.bursts:  # only token buckets make it depend on the clock
-            self.busy = np.maximum(self.out.seconds(ready, outgoing), self.into.seconds(ready, incoming))
-        ready += self.busy
-        ready += self.reducing
-        return ready
+            return clocks
+        src, dst = self.rows.src, self.rows.dst
+        first, last = clocks
+        start = np.maximum(first, outgoing.free)
+        ready = np.zeros_like(start) + incoming.free
+        np.maximum.at(ready, dst, start[src])
+        sent = np.maximum(self.out.finish(start, outgoing, hidden), last + self.out.in_flight)
+        arrived = self.into.finish(ready, incoming, hidden)
+        np.maximum.at(arrived, dst, sent[src])
+        reduced = np.maximum(last, arrived) + self.reducing
+        return np.array([np.where(reduced > last, np.maximum(last, reduced - self.lead), first), reduced])

@@ -221,7 +221,7 @@ def fitted(topology: Topology, model: Model) -> Topology:
     The cost model is measured while all hosts send, but its values are also used when only some do. This is valid even
     for virtual hosts that share CPU cores: a waiting rank polls, so it uses as much CPU time as a busy one.
     """
-    overhead = model.alpha if model.gap is None else min(model.gap, model.alpha)
+    overhead = model.alpha - model.in_flight(model.alpha)
     return replace(topology, latency=model.alpha, overhead=overhead, copying=model.burst_beta, reducing=model.gamma)
 
 

@@ -3,7 +3,7 @@
 A rule keeps the algorithm that "auto" chooses without a table, unless another was clearly faster, and it ends at the
 largest measured size. A sweep that leaves that algorithm out gets the fastest of those that it has measured.
 
-A blocking call first checks that all ranks make the same call. An array of up to 32 KiB can be sent in the messages of
+A blocking call first checks that all ranks make the same call. A small array can be sent in the messages of
 that check, which saves time. Only the rules for the all-reduce take this saving into account.
 
 On four or more nodes, a sweep of all algorithms looks for slow links and tries `sparing` for them. Such a table is
@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 from hpcdist.algorithms import SHARED
 from hpcdist.collectives.call_info import is_shared
 from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.size_classes import CHECK_PATTERN, MAX_RIDING, RIDERS, RIDING
+from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL
 from hpcdist.collectives.tuning.table import Bracket, Rule
 from hpcdist.device.paths import HOST
-from hpcdist.sweep.collectives import ALLREDUCE, COLLECTIVES, PINGPONG, is_selectable
+from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG, is_selectable
 from hpcdist.sweep.record import Record, by_route, grouped, of_library
 from hpcdist.util import typed_json
 
@@ -91,10 +91,8 @@ def usual_algorithm(
     topology = tuple(rank * nodes // ranks for rank in range(ranks))
     memory = HOST if path == HOST else "cuda"
     can_share = nodes < ranks and (nodes > 1 or path == HOST)
-    choice = resolve(None, ranks, topology, "float32", nbytes, memory, path, can_share, *links, collective, one_partner)
-    name = choice.algorithm
-    if collective == ALLREDUCE and path == HOST and nodes == ranks and nbytes <= RIDING and name not in RIDERS:
-        return CHECK_PATTERN  # a blocking call sends so little with its same-call check
+    where = memory, path, can_share, *links
+    name = resolve(None, ranks, topology, "float32", nbytes, *where, collective, one_partner, path == HOST).algorithm
     return SHARED if is_shared(name) else name
 
 
@@ -117,7 +115,7 @@ def _rule_brackets(records: Sequence[Record], links: Links, with_library: bool) 
             )
         times[nbytes] = eligible[nbytes] = _with_library_margin(candidates)
         if usual in measured:
-            handicap = check_us if usual in RIDERS and nbytes <= MAX_RIDING else 0.0
+            handicap = check_us if radix.rides(usual, first.nodes, nbytes) else 0.0
             eligible[nbytes] = _with_library_margin(_clear_gains(rows, candidates, usual, handicap))
             is_compared = True
     if not times:
@@ -141,7 +139,7 @@ def _below(row: Record, smallest: int, links: Links) -> list[Bracket]:
 
 def _check_us(records: Sequence[Record]) -> float:
     """Return the time [us] of a blocking call's same-call check, which small data shares only in its own pattern."""
-    in_pattern = (record for record in records if record.algorithm in RIDERS and record.path == HOST)
+    in_pattern = (record for record in records if record.algorithm in radix.RIDERS and record.path == HOST)
     return min((record.time_us_p50 for record in in_pattern), default=0.0)
 
 

@@ -99,7 +99,7 @@ typedef struct {
 
 enum {
     CHECK_HEADER = 16, /* bytes before the payload of a check message; they start with the stamp */
-    MAILBOXES = 6,     /* for the check messages of one step */
+    MAILBOXES = 9,     /* for the check messages of one step */
     ENTRY_BANKS = 2,
     RING_BANKS = 4,
     BANK_HEADER = 128,     /* bytes before a bank's cells, unless these fit next to the flag */

@@ -10,13 +10,20 @@ import hpcdist
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.size_classes import CallKind
 from hpcdist.collectives.tuning import radix
+from hpcdist.collectives.tuning.levels import nominal_model
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.extension import SWITCH
+from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.schedule.unbound import Action
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.extra_ranks(4, 7)]
 ENGINES = pytest.mark.parametrize("compiled", ["", "0"])
-THRESHOLDS = 256, 8 << 10, radix.MAX_RIDING, 4 * radix.MAX_RIDING, radix.MEDIUM  # bytes
+
+
+def thresholds(size):
+    """Return the sizes in bytes at which a call on `size` nodes changes its way."""
+    of_check = radix.scattering_limit(size), *(radix.crossover(size, nominal_model(nics, None)) for nics in (0, 1))
+    return sorted({256, 8 << 10, radix.MAX_RIDING, EAGER_MESSAGE, 128 << 10, radix.MEDIUM, *of_check} - {0})
 
 
 @pytest.mark.paired
@@ -56,35 +63,40 @@ def test_a_call_with_several_partners_has_the_bits_of_its_plan(comm, monkeypatch
             assert np.array_equal(called(comm, values, op, algorithm), planned(comm, values, op, algorithm))
 
 
-@pytest.mark.parametrize("nbytes", [size + beyond for size in THRESHOLDS for beyond in (0, 8)])
-def test_auto_is_right_on_both_sides_of_each_threshold(comm, nbytes):
-    on_nodes(comm)
-    numbers = np.arange(nbytes // 8)
-    assert np.array_equal(hpcdist.allreduce(comm, numbers * (comm.rank + 1)), numbers * sum(range(comm.size + 1)))
+@pytest.mark.parametrize(("algorithm", "per_node"), [("auto", 1), ("auto", 2), (radix.QUARTERING, 1)])
+@pytest.mark.parametrize(("dtype", "op"), [("int64", "sum"), ("complex128", "sum"), ("int8", "max"), ("int16", "avg")])
+def test_calls_are_right_on_both_sides_of_each_threshold(comm, algorithm, per_node, dtype, op):
+    on_nodes(comm, per_node)
+    factor = {"sum": sum(range(comm.size + 1)), "max": comm.size, "avg": comm.size + 1}[op]
+    for count in (size // np.dtype(dtype).itemsize + beyond for size in thresholds(comm.size) for beyond in (0, 1)):
+        numbers = (np.arange(count) % 13).astype(dtype)
+        own = numbers * (comm.rank + 1) * (2 if op == "avg" else 1)
+        assert np.array_equal(hpcdist.allreduce(comm, own, op, algorithm=algorithm), numbers * factor), count
 
 
-def test_the_check_carries_the_scatter_reduce_on_a_power_of_two(comm):
+def test_the_check_carries_the_scatter_reduce(comm):
     on_nodes(comm)
     hpcdist.allreduce(comm, np.ones(16_000, np.float32))
     code = calls_of(comm).programs.get(CallKind("allreduce", np.dtype("float32"), "sum", "auto"), 16_000).program.code
     checks = [each for stage in code.stages for each in stage.instructions if each.action is Action.RECEIVE_CHECK]
-    assert {bool(each.units) for each in checks} == {comm.size in (4, 8, 16)}
+    assert {bool(each.units) for each in checks} == {comm.size in (3, 4) or comm.size >= 8}
     assert len({each.step for each in checks}) == -(-(comm.size - 1).bit_length() // 2)
 
 
 @pytest.mark.paired
 @ENGINES
-@pytest.mark.parametrize("per_node", [1, 2])
-def test_ranks_that_disagree_raise_one_error_and_write_nothing(comm, monkeypatch, compiled, per_node):
+@pytest.mark.parametrize(("algorithm", "per_node"), [("auto", 1), ("auto", 2), (radix.QUARTERING, 1)])
+def test_ranks_that_disagree_raise_one_error_and_write_nothing(comm, monkeypatch, compiled, algorithm, per_node):
     monkeypatch.setenv(SWITCH, compiled)
     on_nodes(comm, per_node)
-    counts = [size // 4 + beyond for size in THRESHOLDS for beyond in (0, 1)]
-    pairs = [*pairwise(counts), *pairwise(counts[::-1]), (counts[0], counts[6]), (counts[6], counts[6] - 1)]
+    counts = [size // 4 + beyond for size in thresholds(comm.size) for beyond in (0, 1)]
+    pairs = [*pairwise(counts), *pairwise(counts[::-1]), (counts[0], 1 << 15), (1 << 15, (1 << 15) - 1)]
+    pairs += [(15_000, 14_999), (16_000, 15_999)]  # in one size class, whose check carries data
     for number, (usual, other) in enumerate(pairs):
         values = np.full(other if comm.rank == number % comm.size else usual, 3, np.float32)
         for out in (None, np.full_like(values, 3)):
             with pytest.raises(ArgumentError, match="do not make the same call") as raised:
-                hpcdist.allreduce(comm, values, out=out)
+                hpcdist.allreduce(comm, values, out=out, algorithm=algorithm)
             assert (values == 3).all()
             assert out is None or (out == 3).all()
             assert len(set(comm.allgather(str(raised.value)))) == 1

@@ -40,7 +40,7 @@ CROSSING = 20e-12  # per byte that enters or leaves a cache or a socket
 MESSAGE = 1e-6  # for each further message of a rank in a step
 PACKET = 0.2e-6  # for each message that an RDMA NIC handles
 TCP_PACKET = 10e-6  # for each message that the kernel handles
-TCP = Model(alpha=25e-6, beta=8e-10)  # 10 Gbit/s; the default model describes RDMA
+TCP = Model(alpha=50e-6, beta=8e-10)  # 10 Gbit/s: ten times the times of the default model, which describes RDMA
 ROUND_NBYTES = 1 << 17  # that pass through the banks before a stage repeats
 MOST_CELLS = 256  # per bank, above which they would be too short
 
@@ -266,7 +266,7 @@ def nominal_model(nics: int, link_rate: float | None) -> Nominal:
     usual = DEFAULT if nics else TCP
     beta = 1 / link_rate if link_rate else usual.beta
     gamma = DEFAULT.gamma * usual.alpha / DEFAULT.alpha  # keeps the size from which two nodes halve their sums
-    return Nominal(usual.alpha, beta, gamma, DEFAULT.alpha, min(beta, DEFAULT.beta), gap=None if nics else TCP_PACKET)
+    return Nominal(usual.alpha, beta, gamma, DEFAULT.alpha, min(beta, DEFAULT.beta))
 
 
 class Prediction(NamedTuple):
@@ -310,8 +310,8 @@ def choose(
     return Prediction(build(root), best.cost.seconds(nbytes, network))
 
 
-def riding_seconds(hierarchy: Hierarchy, nbytes: int, model: Model | None = None) -> float:
-    """Return the time that an array of `nbytes` adds to the same-call check between nodes, if it is sent with it."""
+def riding_seconds(hierarchy: Hierarchy, nbytes: int, model: Model | None, pattern: str) -> float:
+    """Return the time that an array of `nbytes` adds to the same-call check, whose messages are those of `pattern`."""
     model = model or network_of(hierarchy)
-    single_slot = _evaluated("allreduce", hierarchy, False, "recursive_doubling")[0]
+    single_slot = _evaluated("allreduce", hierarchy, False, pattern)[0]
     return single_slot.cost.seconds(nbytes, model) - single_slot.cost.seconds(0, model)

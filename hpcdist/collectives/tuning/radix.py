@@ -1,28 +1,25 @@
-"""Let "auto" take steps with several partners between nodes, where a further message costs less than a latency."""
+"""The all-reduces with several partners per step, and what the same-call check between nodes can carry of them."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from bisect import bisect
 from functools import lru_cache
 
 from hpcdist.algorithms import allreduce
-from hpcdist.algorithms.recursive_multiplying import RADIX
+from hpcdist.algorithms.recursive_multiplying import RADIX, quartering
 from hpcdist.algorithms.table import MULTIPLYING
+from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.simulate import cost
-from hpcdist.util.sizes import format_bytes
 
 # With its radix, this name differs from any under which a program has registered its own algorithm.
 WHOLE_ARRAYS = f"{MULTIPLYING}:{RADIX}"
 DOUBLING = "recursive_doubling"  # has the same bits
-QUARTERING = f"halving_doubling:{RADIX}"  # on a power of two, its scatter-reduce has the messages of `WHOLE_ARRAYS`
+QUARTERING = f"halving_doubling:{RADIX}"  # its scatter-reduce has the messages of `WHOLE_ARRAYS`
 CANDIDATES = (WHOLE_ARRAYS, "circulant:4", "circulant:8", QUARTERING)
-MAX_RIDING = 1 << 15  # bytes in a message of the same-call check; below the eager limits of TCP transports
+RIDERS = (DOUBLING, WHOLE_ARRAYS)  # the algorithms that the same-call check can stand in for
+MAX_RIDING = 1 << 15  # bytes of an array that the check carries whole between more than two nodes
 MEDIUM = 1 << 21  # bytes; above this, a few latencies no longer matter, and one partner causes the least contention
-
-# The time of a further message in a step, over that of the first. On InfiniBand, barriers of radix 2, 4 and 8 give 0.16
-# to 0.22 (github.com/openucx/ucc/pull/915). Over TCP at 10 Gbit/s, osu_bw sends a small message every 2 to 3.2 us, or
-# 0.08 to 0.13 of the model's latency (github.com/open-mpi/ompi/pull/3421, github.com/pmodels/mpich/issues/2635).
-FURTHER_MESSAGE = 0.2
+CLASS_MARGIN = 1.05  # the factor that a call may lose at the end of its size class, to be faster on smaller arrays
 
 
 def keeps_doubling(nodes: int, ranks: int) -> bool:
@@ -33,29 +30,42 @@ def keeps_doubling(nodes: int, ranks: int) -> bool:
     return nodes == 1 or nodes == RADIX < ranks
 
 
-def scatters_with_check(ranks: int, nbytes: int) -> bool:
-    """Return whether the messages of the same-call check between nodes can carry the scatter-reduce of `QUARTERING`."""
-    return ranks >= RADIX and ranks.bit_count() == 1 and nbytes <= RADIX * MAX_RIDING
+def candidates(nodes: int, ranks: int, nbytes: int) -> tuple[str, ...]:
+    """Return those of `CANDIDATES` that "auto" considers between `nodes`, on which the job has `ranks` in all."""
+    if nodes <= 2 or nbytes > MEDIUM:
+        return ()
+    if RADIX < nodes < 8:  # the check and circulant:8 together have the steps of `QUARTERING`, with evener loads
+        return CANDIDATES[:-1]
+    return CANDIDATES[1:] if keeps_doubling(nodes, ranks) else CANDIDATES
 
 
-@lru_cache(maxsize=256)
-def faster_than(usual: str, nodes: int, nbytes: int, model: cost.Model, keeps_bits: bool) -> tuple[str, str] | None:
-    """Return the fastest all-reduce of `CANDIDATES` with the reason, or None if `usual` is predicted to be as fast.
+def riding_limit(nodes: int) -> int:
+    """Return the bytes up to which the messages of the same-call check can carry the whole array of an all-reduce."""
+    return EAGER_MESSAGE if nodes == 2 else MAX_RIDING
 
-    Args:
-        usual: The best algorithm with one partner per step.
-        nodes: The number of nodes, each of which counts as one rank.
-        nbytes: The size of the array.
-        model: Describes the links.
-        keeps_bits: Whether the result must be rounded as by `usual`.
-    """
-    if nodes <= 2 or nbytes > MEDIUM or (keeps_bits and usual != DOUBLING):
-        return None
-    overlapping = replace(model, gap=FURTHER_MESSAGE * model.alpha)
-    names = (usual, WHOLE_ARRAYS) if keeps_bits else (usual, *CANDIDATES)
-    seconds = {name: cost.predict(allreduce(name, nodes), nbytes, overlapping) for name in names}
-    best = min(names, key=seconds.__getitem__)
-    if best == usual:
-        return None
-    times = f"{seconds[best] * 1e6:.4g} us for {format_bytes(nbytes)}, and {usual} {seconds[usual] * 1e6:.4g} us"
-    return best, f"where a step's messages overlap, {best} takes {times}"
+
+@lru_cache(maxsize=16)
+def scattering_limit(nodes: int) -> int:
+    """Return the bytes up to which those messages can carry the scatter-reduce of `QUARTERING`, or 0."""
+    if nodes <= 2:
+        return 0
+    most_chunks = int(quartering(nodes).steps[0].rows().count.max())
+    return nodes * (EAGER_MESSAGE // most_chunks // 32 * 32)  # chunks hold whole elements of up to 32 bytes
+
+
+@lru_cache(maxsize=16)
+def crossover(nodes: int, model: cost.Model) -> int:
+    """Return the bytes, in whole KiB, up to which `WHOLE_ARRAYS` is within `CLASS_MARGIN` of `QUARTERING`."""
+    whole, quartered = allreduce(WHOLE_ARRAYS, nodes), allreduce(QUARTERING, nodes)
+
+    def loses(nbytes: int) -> bool:
+        return cost.predict(whole, nbytes, model) > CLASS_MARGIN * cost.predict(quartered, nbytes, model)
+
+    return 1024 * bisect(range(1024, MAX_RIDING + 1, 1024), False, key=loses)
+
+
+def rides(algorithm: str, nodes: int, nbytes: int) -> bool:
+    """Return whether a blocking all-reduce on one rank per node needs no further messages for its same-call check."""
+    if algorithm == QUARTERING:
+        return nbytes <= scattering_limit(nodes)
+    return algorithm in RIDERS and nbytes <= riding_limit(nodes)

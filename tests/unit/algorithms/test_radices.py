@@ -7,6 +7,7 @@ from hpcdist import algorithms
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Selection
+from hpcdist.schedule.unbound import INBOXES, MAILBOXES
 from hpcdist.schedule.verify import check_rank_views, verify
 from hpcdist.simulate import cost
 
@@ -51,16 +52,20 @@ def test_a_rank_has_fewer_partners_than_the_radix(name):
         verify(schedule)
         check_rank_views(schedule, range(len(schedule.steps)))
         for rows in (step.rows() for step in schedule.steps):
+            if name == radix.QUARTERING and not rows.reduce.any():  # the all-gather reverses the messages
+                rows = rows.mirrored()
             senders = np.bincount(np.unique(rows.dst * size + rows.src) // size)
             assert senders.max() < int(name[-1])
 
 
-@pytest.mark.parametrize("size", [4, 8, 16, 128])
+@pytest.mark.parametrize("size", [*range(2, 41), 63, 100, 128, 129, 600])
 def test_quartering_scatters_along_the_pattern_of_the_check(size):
     check, quartering = (algorithms.allreduce(name, size) for name in (radix.WHOLE_ARRAYS, radix.QUARTERING))
     assert len(quartering.steps) == 2 * len(check.steps)
     for one, other in zip(check.steps, quartering.steps, strict=False):
         assert sorted((row.src, row.dst) for row in one.rows()) == sorted((row.src, row.dst) for row in other.rows())
+        assert np.bincount(other.rows().src).max() <= MAILBOXES - INBOXES
+    assert cost.count(quartering).sent.sum() == 2 * (size - 1) * size
 
 
 def test_the_phases_take_the_radix():
@@ -81,11 +86,10 @@ def test_auto_takes_several_partners_only_for_small_and_medium_arrays(size, nics
         return resolve(table, size, range(size), "float32", nbytes, nics=nics, link_rate=5e9 / 8).algorithm
 
     assert chosen(1024) == radix.WHOLE_ARRAYS
-    assert chosen(32 << 10) not in radix.CANDIDATES[1:]
-    assert chosen(64 << 10) in radix.CANDIDATES
+    assert chosen(48 << 10) in radix.CANDIDATES
     assert chosen(radix.MEDIUM + 4) not in radix.CANDIDATES
     with_model = Selection((), cost.Model(gap=1e-7))
-    assert {chosen(1024, with_model), chosen(64 << 10, with_model)}.isdisjoint(radix.CANDIDATES)
+    assert {chosen(1024, with_model), chosen(48 << 10, with_model)} <= {*radix.CANDIDATES}
 
 
 @pytest.mark.parametrize(("nodes", "between"), [(3, radix.WHOLE_ARRAYS), (4, radix.DOUBLING), (5, radix.WHOLE_ARRAYS)])

@@ -1,6 +1,8 @@
 """The cost model: published values, closed forms, and fast paths compared with the naive computation."""
 
+import csv
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -8,11 +10,12 @@ import pytest
 from hpcdist import algorithms
 from hpcdist.algorithms.double_binary_trees import best_blocks
 from hpcdist.schedule.ir import Step
+from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.simulate import cost
 from hpcdist.simulate.cost import Model
 
-# 5 us a message, 12.5 GB/s, 5 ps to reduce a byte
-TABLE_MODEL = Model(alpha=5e-6, beta=1 / 12.5e9, gamma=5e-12)
+# 5 us a message, 12.5 GB/s, 5 ps to reduce a byte; in the table, messages do not overlap
+TABLE_MODEL = Model(alpha=5e-6, beta=1 / 12.5e9, gamma=5e-12, gap=5e-6)
 SIZES = {64 << 10: 1e-6, 1 << 20: 1e-6, 64 << 20: 1e-4}  # nbytes -> the last digit printed [s]
 # ring, halving-doubling with fold, binary blocks: in us, us and ms
 TABLE = {
@@ -55,7 +58,7 @@ def test_binary_blocks_matches_the_published_table_except_for_overlap(size):
 
 @pytest.mark.parametrize("size", [2, 3, 8, 13])
 def test_ring_matches_its_closed_form(size):
-    model, nbytes = Model(3e-6, 2e-10, 7e-11), 10**6
+    model, nbytes = Model(3e-6, 2e-10, 7e-11, gap=3e-6), 10**6
     share = (size - 1) / size * nbytes
     seconds = 2 * (size - 1) * model.alpha + 2 * share * model.beta + share * model.gamma
     assert cost.predict(algorithms.ring(size), nbytes, model) == pytest.approx(seconds)
@@ -63,7 +66,7 @@ def test_ring_matches_its_closed_form(size):
 
 @pytest.mark.parametrize("size", [2, 3, 7, 12, 33])
 def test_circulant_costs_its_bytes_plus_at_most_two_messages_per_step(size):
-    model, nbytes = Model(3e-6, 2e-10, 7e-11), 10**6
+    model, nbytes = Model(3e-6, 2e-10, 7e-11, gap=3e-6), 10**6
     share, steps = (size - 1) / size * nbytes, 2 * (size - 1).bit_length()
     in_bytes = share * (2 * model.beta + model.gamma)
     price = cost.predict(algorithms.circulant(size), nbytes, model)
@@ -74,7 +77,7 @@ def test_circulant_costs_its_bytes_plus_at_most_two_messages_per_step(size):
 @pytest.mark.parametrize("blocks", [8, 64])
 def test_double_binary_trees_match_the_pipeline_formula(size, blocks):
     """Each phase has about blocks + levels steps, with two messages per step."""
-    model, nbytes, levels = Model(3e-6, 2e-10, 0.0), 10**8, int(np.log2(size))
+    model, nbytes, levels = Model(3e-6, 2e-10, 0.0, gap=3e-6), 10**8, int(np.log2(size))
     step = 2 * (model.alpha + model.beta * nbytes / (2 * blocks))
     price = cost.predict(algorithms.double_binary_trees(size, blocks), nbytes, model)
     assert 2 * blocks * step <= price <= 2 * (blocks + levels) * step
@@ -152,7 +155,7 @@ def test_bidirectional_exchanges_have_their_own_cost_per_byte(size):
 
 def test_an_isolated_message_has_its_own_cost():
     """Seven ranks start by folding with three concurrent messages; four would count as full load."""
-    model = Model(10.0, 0.0, 0.0, lone_alpha=4.0)
+    model = Model(10.0, 0.0, 0.0, lone_alpha=4.0, gap=10.0)
     assert cost.predict(algorithms.tree(2), 8, model) == pytest.approx(4.0 + 4.0)
     assert cost.predict(algorithms.ring(2), 8, model) == pytest.approx(10.0 + 10.0)
     assert cost.predict(algorithms.recursive_doubling(3), 8, model) == pytest.approx(4.0 + 7.0 + 4.0)
@@ -166,6 +169,32 @@ def test_further_messages_of_a_rank_in_a_step_have_their_own_cost():
         assert cost.predict(algorithms.ring(size), 8, model) == pytest.approx(2 * (size - 1) * 10)
     inside = (0,) * 5  # where every message has its full price
     assert cost.predict(algorithms.direct(5), 8, model, inside) == pytest.approx(2 * 4 * 10)
+
+
+def test_a_further_message_costs_a_fifth_of_the_first_by_default():
+    assert cost.predict(algorithms.direct(5), 8, Model(10.0, 0.0, 0.0)) == pytest.approx(2 * (10 + 3 * 2))
+
+
+def test_a_rank_waits_neither_for_its_receiver_nor_for_the_arrival():
+    """Rank 2 of binary blocks sends at once, and the result leaves for it together with the doubling."""
+    assert cost.predict(algorithms.binary_blocks(3), 8, Model(10.0, 0.0, 0.0, gap=0.0)) == pytest.approx(2 * 10)
+
+
+@pytest.mark.parametrize(("beyond", "hidden"), [(0, 0), (4000, 2), (10**6, 9)])
+def test_the_segments_of_a_ring_hide_its_latency(beyond, hidden):
+    chunk, model = EAGER_MESSAGE + beyond, Model(10.0, 1e-3, 0.0, gap=1.0)
+    seconds = 8 * (10 + chunk * model.beta) - 7 * hidden
+    assert cost.predict(algorithms.ring(5), 5 * chunk, model) == pytest.approx(seconds, rel=1e-9)
+
+
+def test_predictions_are_within_a_fifth_of_the_plans_on_links_with_a_latency():
+    model = Model(2.4e-3, 8e-8, gap=4e-4)
+    with (Path(__file__).parents[3] / "results/latency/times.csv").open() as file:
+        rows = [row for row in csv.DictReader(file) if row["case"] in NAMES]
+    assert rows
+    for row in rows:
+        ms = 1e3 * cost.predict(algorithms.allreduce(row["case"], int(row["hosts"])), int(row["bytes"]), model)
+        assert 0.8 * float(row["least_ms"]) <= ms <= 1.2 * float(row["most_ms"]), row
 
 
 def test_a_further_message_never_costs_more_than_the_first():

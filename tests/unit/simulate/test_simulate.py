@@ -27,7 +27,7 @@ from hpcdist.tools.cluster import plan
 from hpcdist.tools.planner.language_model import MODELS, LanguageModel
 from hpcdist.tools.planner.training_step import ParallelDegrees, TrainingStep
 
-COSTS = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
+COSTS = Model(alpha=1e-5, beta=1e-9, gamma=3e-10, gap=1e-5)
 PLAIN = {"nic": 1e9, "latency": 0.0}
 
 

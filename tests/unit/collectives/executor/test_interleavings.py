@@ -20,7 +20,7 @@ from hpcdist.collectives.executor.host.interleavings import (
 )
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.layout import near_equal
-from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
+from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check, scattering_with_check
 from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage
 
 PARTED = [
@@ -83,6 +83,21 @@ def test_data_that_rides_with_the_check_arrives(collective, topology):
         np.testing.assert_array_equal(output[delivered], expected[call][rank, delivered])
 
     run_interleaved(programs, nodes, inputs, verify, 0, payload_nbytes=count * WORD)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("size", [3, 5, 8, 14, 19])
+def test_a_scatter_reduce_that_rides_with_the_check_is_right(size, in_place):
+    """On 14 ranks, some send six messages in a step."""
+    count = 2 * size + 3
+    schedule, sizes = algorithms.allreduce("halving_doubling:4", size), Sizes(count, WORD, [count] * size)
+    programs = [scattering_with_check(schedule, rank, sizes) for rank in range(size)]
+    inputs = np.random.default_rng(0).integers(1, 999, (2, size, count)).astype(float)
+
+    def verify(call, rank, output):
+        np.testing.assert_array_equal(output, inputs[call].sum(axis=0))
+
+    run_interleaved(programs, nodes_of(range(size), 4096), inputs, verify, size, in_place, count * WORD)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from default_selection import no_environment
 
 from hpcdist.algorithms import ALLREDUCE, allreduce
 from hpcdist.collectives.preview import resolve
+from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection
 from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.simulate import cost
@@ -96,8 +97,9 @@ def test_without_a_rule_the_table_s_own_model_decides():
 @pytest.mark.parametrize("nbytes", [8, 4096, 1 << 26])
 @pytest.mark.parametrize("size", [1, 2, 7, 8])
 def test_the_lowest_predicted_time_is_chosen(size, nbytes):
-    choice = choose_by_cost_model(size, None, nbytes, MODEL)
-    flat = set(ALLREDUCE) - {"hierarchical"} - TABLE_ONLY
+    radices = radix.candidates(size, size, nbytes)
+    choice = choose_by_cost_model(size, None, nbytes, MODEL, radices=radices)
+    flat = {*ALLREDUCE, *radices} - {"hierarchical"} - TABLE_ONLY
     prices = {name: cost.predict(allreduce(name, size), nbytes, MODEL) for name in flat}
     if nbytes == 1 << 26:  # it sends the ring's bytes, with more contention
         del prices["circulant"]
