@@ -19,7 +19,6 @@ CANDIDATES = (WHOLE_ARRAYS, "circulant:4", "circulant:8", QUARTERING)
 RIDERS = (DOUBLING, WHOLE_ARRAYS)  # the algorithms that the same-call check can stand in for
 MAX_RIDING = 1 << 15  # bytes of an array that the check carries whole between more than two nodes
 MEDIUM = 1 << 21  # bytes; above this, a few latencies no longer matter, and one partner causes the least contention
-CLASS_MARGIN = 1.05  # the factor that a call may lose at the end of its size class, to be faster on smaller arrays
 
 
 def keeps_doubling(nodes: int, ranks: int) -> bool:
@@ -55,11 +54,11 @@ def scattering_limit(nodes: int) -> int:
 
 @lru_cache(maxsize=16)
 def crossover(nodes: int, model: cost.Model) -> int:
-    """Return the bytes, in whole KiB, up to which `WHOLE_ARRAYS` is within `CLASS_MARGIN` of `QUARTERING`."""
+    """Return the bytes, in whole KiB, up to which `WHOLE_ARRAYS` is predicted to be as fast as `QUARTERING`."""
     whole, quartered = allreduce(WHOLE_ARRAYS, nodes), allreduce(QUARTERING, nodes)
 
     def loses(nbytes: int) -> bool:
-        return cost.predict(whole, nbytes, model) > CLASS_MARGIN * cost.predict(quartered, nbytes, model)
+        return cost.predict(whole, nbytes, model) > cost.predict(quartered, nbytes, model)
 
     return 1024 * bisect(range(1024, MAX_RIDING + 1, 1024), False, key=loses)
 
