@@ -83,6 +83,12 @@ class Model:
         """Return the seconds of a message's latency `alpha` in which its sender and its receiver can do other work."""
         return max(0.0, alpha - (FURTHER_MESSAGE * self.alpha if self.gap is None else self.gap))
 
+    def hidden_gaps(self, messages: NDArray, nbytes: NDArray) -> NDArray:
+        """Return the seconds of a step's gaps that pass while the link carries a rank's `messages`, of `nbytes`."""
+        in_flight = 0.0 if self.burst else self.in_flight(self.alpha)
+        per_message = np.minimum(self.alpha - in_flight, self.beta * nbytes / np.maximum(messages, 1))
+        return np.maximum(messages - 1, 0) * per_message * in_flight / (self.alpha or 1)
+
     def alpha_beside(self, others: float) -> float:
         """Return the latency of one message in seconds under load.
 
@@ -283,10 +289,12 @@ def predict(
         exchanged = (
             sum(times * _exchanged(step.rows_of(0)) for step, times in _by_pattern(schedule)) if surcharge else 0
         )
+        loads = ((times, _of_rank_0(step.rows_of(0))) for step, times in _by_pattern(schedule))
         return float(
             model.start(counts.messages[:1], model.alpha, counts.begun[:1])[0]
             + per_chunk * (model.beta * counts.sent[0] + model.gamma * counts.reduced[0])
             + per_chunk * surcharge * exchanged
+            - sum(times * model.hidden_gaps(load[0], per_chunk * load[2]) for times, load in loads)
             - sum(hidden for _, hidden in _pipeline(schedule, per_chunk, model))
         )
     per_rank = sum(times * len(step.rows_of(0)) for step, times in _by_pattern(schedule)) if schedule.alike else 0
@@ -420,6 +428,8 @@ class _Direction:
         self.seconds: NDArray | None = None
         used = self.link[rank] if self.shares_links else rank
         self.nbytes = np.bincount(used, nbytes, links)
+        if not self.shares_links:
+            self.alone -= model.hidden_gaps(messages, self.nbytes)
         self.surcharge = np.bincount(used, model.pair_surcharge * nbytes * mutual, links) if mutual.any() else 0.0
 
     def finish(self, ready: NDArray, links: _Links, hidden: float) -> NDArray:

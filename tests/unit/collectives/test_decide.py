@@ -46,8 +46,7 @@ def call_info(algorithm="auto", nbytes=1 << 20, hosts=ONE, **known):
         (call_info("shared:ring", hosts=TWO), "shared:ring", True),
         (call_info(hosts=TWO), "shared:halving_doubling", True),
         (call_info(hosts=TWO, not_in_place=None), "shared:halving_doubling", False),
-        (call_info(nbytes=1 << 18, hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "circulant:4", False),
-        (call_info(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "ring", False),
+        (call_info(hosts=(0, 1, 2, 3), not_bounced=NO_NEIGHBORS), "circulant:4", False),
     ],
 )
 def test_choice_of_algorithm_and_bounce_buffers(known, algorithm, bounced):

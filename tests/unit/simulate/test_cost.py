@@ -175,6 +175,12 @@ def test_a_further_message_costs_a_fifth_of_the_first_by_default():
     assert cost.predict(algorithms.direct(5), 8, Model(10.0, 0.0, 0.0)) == pytest.approx(2 * (10 + 3 * 2))
 
 
+@pytest.mark.parametrize(("chunk", "hidden"), [(1, 0.8), (100, 1.6)])
+def test_the_gaps_of_further_messages_pass_while_the_link_is_busy(chunk, hidden):
+    seconds = 2 * (10 + 3 * (2 - hidden) + 4 * chunk)
+    assert cost.predict(algorithms.direct(5), 5 * chunk, Model(10.0, 1.0, 0.0)) == pytest.approx(seconds)
+
+
 def test_a_rank_waits_neither_for_its_receiver_nor_for_the_arrival():
     """Rank 2 of binary blocks sends at once, and the result leaves for it together with the doubling."""
     assert cost.predict(algorithms.binary_blocks(3), 8, Model(10.0, 0.0, 0.0, gap=0.0)) == pytest.approx(2 * 10)

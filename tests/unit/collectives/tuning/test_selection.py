@@ -101,8 +101,8 @@ def test_the_lowest_predicted_time_is_chosen(size, nbytes):
     choice = choose_by_cost_model(size, None, nbytes, MODEL, radices=radices)
     flat = {*ALLREDUCE, *radices} - {"hierarchical"} - TABLE_ONLY
     prices = {name: cost.predict(allreduce(name, size), nbytes, MODEL) for name in flat}
-    if nbytes == 1 << 26:  # it sends the ring's bytes, with more contention
-        del prices["circulant"]
+    if nbytes == 1 << 26:  # they send the ring's bytes, with more contention
+        del prices["circulant"], prices["direct"]
     assert prices[choice.algorithm] == min(prices.values())
     assert f"{choice.algorithm} {prices[choice.algorithm] * 1e6:.4g} us" in choice.why
     assert choice.why.count(" us") == 3
