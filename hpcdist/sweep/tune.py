@@ -86,13 +86,15 @@ def usual_algorithm(
     path: str = HOST,
     links: Links = USUAL_LINKS,
     one_partner: bool = False,
+    is_call: bool = True,
 ) -> str:
-    """Return the algorithm that a call runs without a table and without racks. Tuning should measure it."""
+    """Return the algorithm that a call or a plan runs without a table and without racks. Tuning should measure it."""
     topology = tuple(rank * nodes // ranks for rank in range(ranks))
     memory = HOST if path == HOST else "cuda"
     can_share = nodes < ranks and (nodes > 1 or path == HOST)
     where = memory, path, can_share, *links
-    name = resolve(None, ranks, topology, "float32", nbytes, *where, collective, one_partner, path == HOST).algorithm
+    has_check = is_call and path == HOST
+    name = resolve(None, ranks, topology, "float32", nbytes, *where, collective, one_partner, has_check).algorithm
     return SHARED if is_shared(name) else name
 
 
@@ -133,7 +135,9 @@ def _rule_brackets(records: Sequence[Record], links: Links, with_library: bool) 
 def _below(row: Record, smallest: int, links: Links) -> list[Bracket]:
     """Return the ranges that keep the usual algorithms up to half of the `smallest` size, for the ranks of `row`."""
     sizes = [1 << power for power in range(ONLY_LATENCY.bit_length() - 1, smallest.bit_length() - 1)]
-    usual = {nbytes: usual_algorithm(row.collective, row.ranks, row.nodes, nbytes, row.path, links) for nbytes in sizes}
+    where = row.collective, row.ranks, row.nodes
+    # A rule serves calls and plans. Small arrays mostly come from calls, and larger ones from training's plans.
+    usual = {size: usual_algorithm(*where, size, row.path, links, is_call=size <= radix.MAX_RIDING) for size in sizes}
     return [Bracket(max(alike), algorithm) for algorithm, alike in groupby(sizes, usual.__getitem__)]
 
 

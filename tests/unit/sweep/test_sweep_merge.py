@@ -125,7 +125,9 @@ def test_measurements_in_different_segments_are_all_kept(tmp_path):
     assert merge(tmp_path / "old.json", tmp_path / "new.json", *out).exit_code == 0
     assert len(json.loads((tmp_path / "all.json").read_text())["results"]) == 4
     (rule,) = Selection.load(tmp_path / "selection.json").rules
-    assert [bracket.segment_nbytes for bracket in rule.choose] == [1 << 20]
+    *unmeasured, measured = rule.choose
+    assert (measured.algorithm, measured.segment_nbytes) == ("ring", 1 << 20)
+    assert not any(bracket.segment_nbytes for bracket in unmeasured)
 
 
 def test_measurements_in_other_memory_or_on_another_path_are_all_kept(tmp_path):
