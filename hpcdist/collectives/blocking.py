@@ -40,6 +40,7 @@ from hpcdist.collectives.call_info import (
     why_not_bounced,
     without_order,
 )
+from hpcdist.collectives.executor.averaged import host_conversions
 from hpcdist.collectives.executor.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.collectives.executor.host.banks import BANK_NBYTES, Banks, buffer_nbytes
 from hpcdist.collectives.executor.host.executor import Executor
@@ -71,6 +72,8 @@ if TYPE_CHECKING:
     from hpcdist.transport.mpi import MpiTransport
 
 MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
+MAX_FORMS = 64  # likewise
+MOST_STAGED = 1 << 15  # bytes; up to this, two more copies cost less than validating a call with an accumulator
 ZERO_COPY_FROM = 1 << 17  # bytes; above this, a bound plan on `hpcdist.empty` arrays is worth its set-up
 BOUNCE_BUFFER = -1  # the ID of the blocking calls' bounce buffer; plans use their tags, which are never negative
 READ_TABLE = identity_of("read the selection table")  # a key for `same_call`
@@ -177,7 +180,8 @@ class BlockingCalls:
         enter: The C engine's method of that name, or a function that refuses every call.
         enter_on_device: `device_entry.Entries.enter`, once there has been a call on device arrays.
         bare_check: The loaded program of `same_call`.
-        packings: What `fusion` keeps of recent lists and dicts: a `Packing` for each form, and `Segments` on a GPU.
+        by_form: What repeats a recent call without validating it: a function for an array with an accumulator, and
+            for a list or dict a `fusion.Packing`, with `Segments` on a GPU.
     """
 
     @RECORDER.spanning(SETTING_UP)
@@ -208,7 +212,7 @@ class BlockingCalls:
         self.enter: Callable[..., int] = self.executor.engine.enter if compiled else _refuse
         self.bare_check = self.executor.load(self.programs.bare_check("a blocking call", 1))
         self._entries: set[tuple] = set()
-        self.packings: dict[Hashable, Any] = {}
+        self.by_form: dict[Hashable, Any] = {}
         self.enter_on_device: Callable[..., bool | None] | None = None
         self._has_read_table = not transport.has_messages  # a table may choose an algorithm that sends them
         self._setup_error: Exception | None = None  # why this rank could not take part in the current call
@@ -283,7 +287,7 @@ class BlockingCalls:
 
     def _drop_entries(self) -> None:
         self._entries.clear()
-        self.packings.clear()
+        self.by_form.clear()
         if self.executor.compiled:
             self.executor.engine.clear_entries()
 
@@ -344,6 +348,8 @@ class BlockingCalls:
         code = self.enter(collective, as_numpy(buffer), as_numpy(out), op, algorithm, root, counts)
         if code != REFUSED:
             return code == DONE or self.executor.finish(code, (given, counts))
+        if repeat := self.by_form.get(_form_of_small(given)):
+            return repeat(buffer)
         with on_torch_stream(gpu_of_tensors(buffer, out)):
             return self._attempt_validated(given, counts)
 
@@ -391,6 +397,8 @@ class BlockingCalls:
         needs_python = size_class.accumulator or size_class.uses_library or scratch is not None
         if self.executor.compiled and not (needs_python or RECORDER.nvtx):
             self._add_entry(call, arguments, size_class)
+        elif size_class.accumulator and scratch is None and not RECORDER.nvtx and (form := _form_of_small(arguments)):
+            self.remember(form, self._converting(call, size_class, arguments.buffer))
         marked = RECORDER.nvtx and RECORDER.begin_range(size_class.program.title)
         try:
             if not self.executor.run(size_class.loaded, run_arguments, (call, finish_output), scratch):
@@ -456,6 +464,34 @@ class BlockingCalls:
         address = address_of(accumulator)
         # The executor gets only the address, so the function must keep the accumulator alive.
         return run_arguments._replace(source=address, target=address), lambda: (accumulator, deliver())
+
+    def _converting(self, call: ValidCall, size_class: SizeClass, like: np.ndarray) -> Callable[[np.ndarray], bool]:
+        """Return the function that repeats an all-reduce with an accumulator on arrays of the form of `like`."""
+        assert size_class.accumulator
+        staged = np.empty_like(like)
+        flat = staged.reshape(-1)
+        accumulator = np.empty(size_class.accumulator.each * call.count, size_class.accumulator.dtype)
+        fill, deliver = host_conversions(accumulator, flat, flat, self.transport.size)
+        address = address_of(accumulator)
+        arguments = RunArguments(address, address, length=call.count, key=call.count)
+
+        def repeat(buffer: np.ndarray) -> bool:
+            self._setup_error = None
+            staged[...] = buffer
+            fill()
+            if not self.executor.run(size_class.loaded, arguments, accumulator):
+                return False
+            deliver()
+            buffer[...] = staged
+            return True
+
+        return repeat
+
+    def remember(self, form: Hashable, value: Any) -> None:
+        """Add an entry to `by_form`, whose size is limited."""
+        if len(self.by_form) >= MAX_FORMS:
+            self.by_form.clear()
+        self.by_form[form] = value
 
     def _add_entry(self, call: ValidCall, arguments: Arguments, size_class: SizeClass) -> None:
         """Let compiled code take further calls of this kind and size class."""
@@ -581,6 +617,15 @@ class BlockingCalls:
             source_starts, target_starts = call.starts
             report = report._replace(counts=(np.diff(source_starts).tolist(), np.diff(target_starts).tolist()))
         return report
+
+
+def _form_of_small(given: Arguments) -> Hashable:
+    """Return all that the validation reads of a plain in-place all-reduce of a small array. Otherwise return None."""
+    collective, buffer, out, op, algorithm, *_ = given
+    is_plain = collective == "allreduce" and out is None and type(op) is type(algorithm) is str
+    if is_plain and type(buffer) is np.ndarray and buffer.flags.carray and buffer.nbytes <= MOST_STAGED:
+        return buffer.shape, op, algorithm, buffer.dtype
+    return None
 
 
 def _share_memory(transport: Members, compiled: bool) -> tuple[Banks | None, str | None]:

@@ -205,7 +205,7 @@ def _stacked_dicts(samples: list[Fields], pad: bool) -> tuple[NDArray, NDArray]:
 def _joined(name: str, arrays: Sequence[NDArray], pad: bool, is_target: bool = False) -> NDArray:
     shapes = list(dict.fromkeys(each.shape for each in arrays))
     if len(shapes) == 1:
-        return np.stack(arrays)
+        return np.array(arrays, np.result_type(*{each.dtype for each in arrays}))  # `np.stack` is slower
     differ = f"{name} has shape {list(shapes[0])} in one sample and {list(shapes[1])} in another"
     if len({*map(len, shapes)}) > 1 or (is_target and arrays[0].dtype.kind not in "iu"):
         raise ValueError(f"{differ}; {COLLATE}")

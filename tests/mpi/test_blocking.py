@@ -138,6 +138,31 @@ def test_a_small_strided_array_and_mpi4pys_operators_need_no_python(comm, monkey
     assert array[0].tolist() == [LAST, RANK, LAST]
 
 
+@pytest.mark.parametrize("dtype", ["int8", "int16", "int32", "int64", "uint64"])
+@pytest.mark.parametrize("nbytes", [48, blocking.MOST_STAGED, blocking.MOST_STAGED + 16])
+def test_a_repeated_integer_average_is_exact(comm, medium, dtype, nbytes, monkeypatch):
+    limits = np.iinfo(dtype)
+    for seed in range(3):
+        shape = SIZE, 2, nbytes // 2 // np.dtype(dtype).itemsize
+        arrays = np.random.default_rng(seed).integers(limits.min, limits.max, shape, dtype, endpoint=True)
+        totals = arrays.astype(object).sum(0)
+        assert (hpcdist.allreduce(comm, arrays[RANK], "avg") == np.sign(totals) * (abs(totals) // SIZE)).all()
+        if nbytes <= blocking.MOST_STAGED and SIZE > 1:
+            monkeypatch.setattr(blocking, "validated", None)
+
+
+@several_ranks
+def test_a_known_integer_average_keeps_its_checks(comm, medium):
+    for count in (4, 5):
+        hpcdist.allreduce(comm, np.zeros(count, int), "avg")
+    array = np.full(4 + (RANK == LAST), RANK)
+    assert "count=" in error_of(comm, lambda: hpcdist.allreduce(comm, array, "avg"))
+    assert "op=" in error_of(comm, lambda: hpcdist.allreduce(comm, array[:4], "sum" if RANK == LAST else "avg"))
+    array.flags.writeable = RANK != LAST
+    assert "read-only" in error_of(comm, lambda: hpcdist.allreduce(comm, array[:4], "avg"))
+    assert (array == RANK).all()
+
+
 @several_ranks
 def test_known_calls_with_copies_or_counts_outlast_a_late_rank(comm):
     strided, received = np.ones((3, 2)).T, np.zeros(SIZE)

@@ -8,7 +8,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.collectives import fusion
-from hpcdist.collectives.blocking import BlockingCalls, calls_of
+from hpcdist.collectives.blocking import MAX_FORMS, BlockingCalls, calls_of
 from hpcdist.collectives.executor.host.arguments import REFUSED
 
 pytestmark = pytest.mark.mpi
@@ -20,9 +20,9 @@ IS_LAST = COMM.rank == COMM.size - 1
 @pytest.fixture(autouse=True)
 def no_packings():
     """Drop what is known of earlier collections, because tests change the thresholds."""
-    calls_of(COMM).packings.clear()
+    calls_of(COMM).by_form.clear()
     yield
-    calls_of(COMM).packings.clear()
+    calls_of(COMM).by_form.clear()
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -79,9 +79,9 @@ def test_the_form_says_which_arrays_are_tied():
 
 
 def test_more_forms_than_are_kept_stay_right():
-    for count in [*range(fusion.MAX_PACKINGS + 2)] * 2:
+    for count in [*range(MAX_FORMS + 2)] * 2:
         assert hpcdist.allreduce(COMM, [np.ones(count), np.ones(1)])[0].sum() == count * COMM.size
-    assert len(calls_of(COMM).packings) <= fusion.MAX_PACKINGS
+    assert len(calls_of(COMM).by_form) <= MAX_FORMS
 
 
 @pytest.mark.mpi(min_size=2)

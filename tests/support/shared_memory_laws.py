@@ -140,7 +140,7 @@ def reduced(values, op):
 
 
 def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thresholds, is_repeated=False):
-    calls_of(COMM).packings.clear()
+    calls_of(COMM).by_form.clear()
     initial = [values_of("int32" if op in BITWISE else dtype, COMM.rank, salt) for salt, dtype in enumerate(dtypes)]
     totals = [reduced(values, op) for values in initial]
     shift = 5  # elements between a pool and its shifted version
@@ -157,7 +157,7 @@ def check_call(library, views, op, dtypes, kind, out, is_untied_on_rank_0, thres
             earlier = [view.of([*map(library.put, initial)]) for view in views]
             hpcdist.allreduce(COMM, collection(earlier, kind), op, out=out and collection(earlier, kind))
         hpcdist.allreduce(COMM, collection(sources, kind), op, out=out and collection(targets, kind))
-    calls_of(COMM).packings.clear()  # they hold only for these thresholds
+    calls_of(COMM).by_form.clear()  # they hold only for these thresholds
     for view, target in zip(views, targets, strict=True):
         np.testing.assert_allclose(library.get(target), view.of(totals), 1e-6)
         view.of(expected)[...] = view.of(totals)
