@@ -28,11 +28,11 @@ from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ScheduleError
 from hpcdist.functions.simulated.cases import even_length
 from hpcdist.functions.simulated.process import schedule_of, verify_function
+from hpcdist.schedule import cost
 from hpcdist.schedule.grid import grid
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
-from hpcdist.simulate import cost
 from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths

@@ -10,9 +10,9 @@ from hpcdist.collectives.signature import Signature
 from hpcdist.collectives.tuning import levels
 from hpcdist.collectives.tuning.choice import Source
 from hpcdist.device.paths import HOST, PEER
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.schedule.ir import Schedule
-from hpcdist.simulate.cost import Model
 
 
 @dataclass(frozen=True)

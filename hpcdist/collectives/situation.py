@@ -23,7 +23,7 @@ from hpcdist.collectives.tuning.choice import LIBRARY, NCCL, Choice, Source
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER
 from hpcdist.errors import ArgumentError
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 from hpcdist.util.host.placement import numbered
 from hpcdist.util.sizes import format_bytes
 

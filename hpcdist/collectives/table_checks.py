@@ -23,8 +23,8 @@ from hpcdist.collectives.tuning.table import ALLREDUCE, Selection
 from hpcdist.device.paths import HOST
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import Failure, format_rank_messages, raise_together
+from hpcdist.schedule import cost
 from hpcdist.schedule.hierarchy import Hierarchy
-from hpcdist.simulate import cost
 from hpcdist.util.notes import log_once
 from hpcdist.util.text_files import printable
 

@@ -29,7 +29,7 @@ from hpcdist.controller.slot_queue import SlotQueue
 from hpcdist.controller.trace import Program
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.graph.graph import Compute
-from hpcdist.simulate.timeline import COMPUTES, Event
+from hpcdist.timeline.chrome import COMPUTES, Event
 from hpcdist.transport.keyed import Key
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff

@@ -26,7 +26,7 @@ from hpcdist.controller.channel import Channel
 from hpcdist.controller.resources import Island, Slice
 from hpcdist.controller.trace import Program, Spec
 from hpcdist.errors import ArgumentError, LaunchError
-from hpcdist.simulate.timeline import Event
+from hpcdist.timeline.chrome import Event
 from hpcdist.util import listener, watchdog
 
 logger = logging.getLogger(__name__)

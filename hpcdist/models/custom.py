@@ -12,8 +12,8 @@ from hpcdist.device.transfers import on_host
 from hpcdist.errors import SettingError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
-from hpcdist.models.model import Model, Number, ignore_name, views
-from hpcdist.optim.layers import guessed_output_axis
+from hpcdist.models.model import Model, Number, ignore_name
+from hpcdist.optim.layers import guessed_output_axis, views
 from hpcdist.util.recorder import HANDING_OVER, RECORDER
 
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
+
+import numpy as np
 
 from hpcdist.device import accelerator_of
 
@@ -94,3 +97,28 @@ def guessed_output_axis(shapes: Mapping[str, Sequence[int]]) -> int | None:
     if lead == 0:
         return None
     return FIRST_AXIS if lead > 0 else LAST_AXIS
+
+
+def views(flat: np.ndarray, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, np.ndarray]:
+    """Split the vector `flat` into named views with the given shapes, in the order of `shapes`.
+
+    A vector of training on a GPU has padding that aligns the views. Its length tells it from a vector without.
+    """
+    sizes = [math.prod(shape) for shape in shapes.values()]
+    ends = [*accumulate(sizes)]
+    if ends and len(flat) > ends[-1]:
+        padded = layers_of(shapes, ALIGNMENT)
+        if len(flat) == padded[-1].stop:
+            ends = [layer.stop for layer in padded]
+    pieces = [flat[end - size : end] for size, end in zip(sizes, ends, strict=True)]
+    return {name: piece.reshape(shape) for (name, shape), piece in zip(shapes.items(), pieces, strict=True)}
+
+
+def flattened(arrays: Mapping[str, np.ndarray], layers: Sequence[Layer]) -> np.ndarray:
+    """Return a new vector with the `arrays` at the places of `layers`, and zeros between. Empty layers take none."""
+    dtype = np.result_type(*{array.dtype for array in arrays.values()})
+    flat = np.zeros_like(arrays[layers[0].name], dtype, order="C", shape=layers[-1].stop)
+    for layer in layers:
+        if layer.size:
+            flat[layer.start : layer.stop] = arrays[layer.name].ravel()
+    return flat

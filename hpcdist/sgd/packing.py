@@ -14,8 +14,7 @@ from hpcdist.device.transfers import like, on_host
 from hpcdist.kernels.bucket import copy_tensors
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.kernels.segments import Segments
-from hpcdist.models.model import views
-from hpcdist.optim.layers import is_on_gpu
+from hpcdist.optim.layers import is_on_gpu, views
 from hpcdist.optim.tiles import LAYER, UNCACHED, tile_table, with_format
 from hpcdist.sgd import tree
 from hpcdist.sgd.arguments import as_array, problem_with_gradient

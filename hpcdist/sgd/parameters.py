@@ -26,8 +26,7 @@ from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.kernels.host_loops import loops_for
-from hpcdist.models.model import views
-from hpcdist.optim.layers import is_on_gpu
+from hpcdist.optim.layers import is_on_gpu, views
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.tiles import LAYER, tile_table
 from hpcdist.sgd import live, tree

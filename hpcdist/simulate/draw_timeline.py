@@ -8,7 +8,7 @@ from pathlib import Path
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from hpcdist.simulate.timeline import COMPUTES, MESSAGES, WAITS, Event
+from hpcdist.timeline.chrome import COMPUTES, MESSAGES, WAITS, Event
 from hpcdist.util import atomic_files
 
 

@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 from hpcdist.simulate.gpus import GEMM_EFFICIENCY, GPUS
 from hpcdist.simulate.toml_tables import PositiveCount
 from hpcdist.util.hostlist import MAX_HOSTS

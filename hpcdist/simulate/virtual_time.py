@@ -18,20 +18,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.errors import ScheduleError
+from hpcdist.graph.events import event_of
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.cost import DEFAULT, Model
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.schedule.segments import segment_between_hosts
 from hpcdist.simulate import packets
-from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.flows import TaskResults
 from hpcdist.simulate.network import Network
-from hpcdist.simulate.timeline import Event, event_of
 from hpcdist.simulate.topology import from_cost_model
 from hpcdist.simulate.workload import NONE, Ints, Outcome, Workload
+from hpcdist.timeline.chrome import Event
 
 Number = tuple[int, int]  # (rank, operation)
 MOST_PACKETS = 5 * 10**5

@@ -11,7 +11,7 @@ from hpcdist.collectives.explicit_code import functions_of
 from hpcdist.functions.loading import why_unsupported
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.mpi.deadlock import SLOWEST_MEMORY, SLOWEST_NETWORK
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 from hpcdist.sweep.memory import sample_program
 from hpcdist.sweep.options import Options
 from hpcdist.sweep.record import Record, grouped

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import click
 
 from hpcdist.collectives.tuning.table import Rule, Selection
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header
 from hpcdist.sweep.reader import INVALID_FILE, read_json

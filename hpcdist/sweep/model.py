@@ -14,9 +14,9 @@ from hpcdist.collectives.executor.host.arguments import Elements, RunArguments, 
 from hpcdist.collectives.executor.host.bound import HostRun
 from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.device.buffers import address_of
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
 from hpcdist.schedule.stages import Sizes, lower_unbound
-from hpcdist.simulate.cost import Model
 from hpcdist.sweep.timing import sample
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.sampling import order

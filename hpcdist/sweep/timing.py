@@ -20,7 +20,7 @@ from mpi4py import MPI
 from hpcdist.collectives.arguments import Arguments, validated
 from hpcdist.collectives.blocking import calls_of
 from hpcdist.collectives.library import LibraryCall
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 
 LEAST_SAMPLES = 3
 LONG_CALL = 0.1  # seconds; cold caches add too little to a longer call to be worth an untimed one

@@ -9,7 +9,7 @@ Modules:
     account: Divide a rank's time into parts that add up.
     links: Find slow links.
     summary: The contents of summary.json. `text` prints it.
-    trace: The Chrome trace.
+    trace: The Chrome trace, in the format of `chrome`.
     figure: Typical steps and one all-reduce as a picture.
     command: `hpcdist timeline`.
 """

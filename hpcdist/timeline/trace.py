@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcdist.simulate.timeline import (
+from hpcdist.timeline.chrome import (
     ADDS,
     COMPUTES,
     MESSAGES,

@@ -26,6 +26,34 @@ hpcdist.allreduce(MPI.COMM_WORLD, np.ones(1000, np.float32))
 Path(sys.argv[1], f"{MPI.COMM_WORLD.rank}.json").write_text(json.dumps([*set(sys.modules) - before]))
 """
 
+MAIN_JOB = """
+import sys
+
+import numpy as np
+from mpi4py import MPI
+
+import hpcdist
+
+comm = MPI.COMM_WORLD
+weights = {"w": np.ones((3, 2), np.float32)}
+hpcdist.allreduce(comm, weights["w"], "avg", "binary_blocks")
+sampler = hpcdist.DistributedSampler(comm, 40, 8)
+optimizer = hpcdist.DistributedOptimizer(comm, weights, "momentum", 0.1, sampler=sampler)
+run = hpcdist.Run(sys.argv[1], optimizer=optimizer)
+for epoch in run.epochs(1):
+    for _ in run.enumerate(sampler):
+        optimizer.step({"w": np.ones((3, 2), np.float32)})
+side_features = {f"hpcdist.{name}" for name in ("simulate", "models", "data", "graph", "train")}
+sys.exit(" ".join(side_features & sys.modules.keys()) or 0)
+"""
+
+
+def test_the_main_job_loads_no_side_feature(tmp_path):
+    launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", MAIN_JOB, tmp_path / "run"]
+    for _ in ("start", "resume"):
+        done = subprocess.run(launch, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+
 
 def test_the_first_allreduce_loads_no_heavy_module(tmp_path):
     launch = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", SCRIPT, tmp_path]

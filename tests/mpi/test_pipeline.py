@@ -8,7 +8,8 @@ import pytest
 
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Linear, ReLU
-from hpcdist.models.model import Model, cross_entropy, views
+from hpcdist.models.model import Model, cross_entropy
+from hpcdist.optim.layers import views
 from hpcdist.parallel.pipeline.run import Pipeline
 from hpcdist.parallel.pipeline.schedules import NAMES, make
 from hpcdist.parallel.pipeline.stage import Layers, stages_of

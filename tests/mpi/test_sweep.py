@@ -12,7 +12,7 @@ from hpcdist.collectives.calls import plan
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.sweep import inputs, measure, model, paths, slow_links
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.measure import Bench, Point

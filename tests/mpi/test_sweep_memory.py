@@ -8,7 +8,7 @@ from support.sweep_cases import options
 from support.sweep_ranks import WORLD
 
 from hpcdist.errors import AgreedError
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.sweep import inputs, memory, model
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG
 from hpcdist.sweep.measure import Bench, Point

@@ -12,7 +12,7 @@ from support.sweep_ranks import WORLD, folder
 
 from hpcdist.collectives.tuning.table import Selection
 from hpcdist.errors import AgreedError
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.sweep import figure, limits, memory, model, run, scaling
 from hpcdist.sweep.measure import Bench
 from hpcdist.sweep.run import Sweep

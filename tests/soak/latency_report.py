@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from hpcdist import algorithms
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.tools.cluster.plan import GAP
 from hpcdist.util.sizes import format_bytes
 from soak.reports import heading, table

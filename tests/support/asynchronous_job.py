@@ -11,9 +11,9 @@ from functools import partial
 
 import numpy as np
 
-from hpcdist.data.sampler import part
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
+from hpcdist.schedule.layout import part
 from hpcdist.train.asynchrony.decisions import MergePolicy
 from hpcdist.train.asynchrony.fragment import StepStats
 from hpcdist.train.asynchrony.log import DecisionLog, Replay

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from hpcdist.collectives.executor.bound_graph import BoundGraph
+from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.schedule.layout import Layout, Piece

@@ -5,7 +5,7 @@ from mpi4py import MPI
 from torch import nn
 
 from hpcdist.checkpoint import committed, inspect, read
-from hpcdist.data.sampler import Sampler
+from hpcdist.sgd.order import Sampler
 from hpcdist.train import run as life_cycle
 from support.training import train
 

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-SIDE_TOOLS = ("tools", "controller", "faults", "sweep", "checkpoint.tool")
+SIDE_TOOLS = ("tools", "controller", "faults", "simulate", "sweep", "checkpoint.tool")
 UNUSED_FEATURES = (
     *("train.asynchrony", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
     *(
@@ -19,7 +19,6 @@ UNUSED_FEATURES = (
     *("checkpoint.collective", "train.output.tensorboard", "optim.noise", "algorithms.mistakes"),
     *("train.step.codec_report", "train.data_copies", "collectives.explicit_thread"),
 )
-COST_MODEL = {"simulate", "simulate.cost"}  # it chooses the algorithms
 
 TRAIN = """
 import os, sys
@@ -44,7 +43,6 @@ def check_imports(folder: Path, ranks: int, most: int, *options: str) -> None:
     assert len(files) == 2 * ranks
     for file in files:
         loaded = {name.removeprefix("hpcdist.") for name in file.read_text().split() if name.split(".")[0] == "hpcdist"}
-        simulator = {name for name in loaded if name.startswith("simulate")} - COST_MODEL
-        unwanted = loaded & {*SIDE_TOOLS, *UNUSED_FEATURES, *simulator}
+        unwanted = loaded & {*SIDE_TOOLS, *UNUSED_FEATURES}
         assert not unwanted, sorted(unwanted)
         assert len(loaded) <= most, f"{len(loaded)} modules"

@@ -10,7 +10,7 @@ from enum import Flag, auto
 
 from hpcdist.algorithms import table
 from hpcdist.device.paths import HOST
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 
 LIBRARY = table.LIBRARY
 NCCL = table.NCCL

@@ -25,9 +25,9 @@ from hpcdist import algorithms
 from hpcdist.algorithms import multilevel, rooted
 from hpcdist.algorithms.table import family_of
 from hpcdist.collectives.tuning.auto import BETWEEN_NODES, MANY_RANKS, RING_MARGIN, Nominal
+from hpcdist.schedule.cost import DEFAULT, Model
 from hpcdist.schedule.hierarchy import Hierarchy, Levels, groups_of
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step
-from hpcdist.simulate.cost import DEFAULT, Model
 
 # Seconds, for a server core and its caches. Only their ratios matter on one node.
 STEP = 80e-9  # for a flag to reach a rank that polls it

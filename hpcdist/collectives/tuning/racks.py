@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms import table
 from hpcdist.algorithms.racks import rack_order
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.hierarchy import Hierarchy
-from hpcdist.simulate.cost import Model
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather")
 SMALL = 1 << 15  # bytes, up to which only latency matters

@@ -8,8 +8,8 @@ from functools import lru_cache
 from hpcdist.algorithms import allreduce
 from hpcdist.algorithms.recursive_multiplying import RADIX, quartering
 from hpcdist.algorithms.table import MULTIPLYING
+from hpcdist.schedule import cost
 from hpcdist.schedule.segments import EAGER_MESSAGE
-from hpcdist.simulate import cost
 
 # With its radix, this name differs from any under which a program has registered its own algorithm.
 WHOLE_ARRAYS = f"{MULTIPLYING}:{RADIX}"

@@ -7,8 +7,8 @@ from functools import lru_cache
 from hpcdist.algorithms.reproducible import BLOCKS, REPRODUCIBLE, VARIANTS, build
 from hpcdist.collectives.tuning import levels
 from hpcdist.collectives.tuning.choice import Choice
+from hpcdist.schedule import cost
 from hpcdist.schedule.hierarchy import Hierarchy
-from hpcdist.simulate import cost
 from hpcdist.util.sizes import format_bytes
 
 PIECES = (4, 16)

@@ -16,9 +16,9 @@ from hpcdist.collectives import calls
 from hpcdist.device.paths import AUTO
 from hpcdist.device.transfers import like, on_host
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations, Shape, product
-from hpcdist.models.model import views
 from hpcdist.models.transformer import Transformer
 from hpcdist.mpi.failures import revoke_with_parent
+from hpcdist.optim.layers import views
 from hpcdist.parallel.experts.dispatch import Dispatcher
 from hpcdist.parallel.experts.routing import Router, rebias
 from hpcdist.parallel.experts.splitting import to_slots

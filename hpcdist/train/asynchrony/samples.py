@@ -10,7 +10,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.data.sampler import Sampler, part, permutation
+from hpcdist.schedule.layout import part
+from hpcdist.sgd.order import Sampler, permutation
 
 Indices = NDArray[np.int64]
 APART = 1_000_003  # seed offset between successive generations of replacement workers

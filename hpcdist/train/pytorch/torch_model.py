@@ -30,8 +30,8 @@ from hpcdist.device.foreign import as_array
 from hpcdist.device.kinds import Device
 from hpcdist.errors import SettingError
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations
-from hpcdist.models.model import Model, Tally, ignore_name, views
-from hpcdist.optim.layers import FIRST_AXIS
+from hpcdist.models.model import Model, Tally, ignore_name
+from hpcdist.optim.layers import FIRST_AXIS, views
 from hpcdist.train.pytorch.losses import Criterion, Number, Result, output_of, predictions_in
 from hpcdist.train.pytorch.torch_inputs import Call
 from hpcdist.train.pytorch.torch_parameters import ParameterCheck, memory_format_of

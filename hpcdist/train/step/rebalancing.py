@@ -9,7 +9,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives import calls
-from hpcdist.collectives.graphs import reshard
+from hpcdist.graph.plan import reshard
 from hpcdist.optim.optimizer import Array, Optimizer
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.parallel.experts.placement import balance

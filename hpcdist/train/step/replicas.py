@@ -14,8 +14,8 @@ from hpcdist.checkpoint.spreading import allgather_objects
 from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import AgreedError
 from hpcdist.models.layers import Arrays, NameCallback
-from hpcdist.models.model import views
 from hpcdist.mpi.collective_errors import Failure, agree, on_all, raise_together
+from hpcdist.optim.layers import views
 from hpcdist.train.step.buffer_broadcast import BufferBroadcast
 from hpcdist.train.step.strategy import DataParallel
 from hpcdist.train.step.user_errors import UserCodeError

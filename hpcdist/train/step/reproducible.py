@@ -17,7 +17,8 @@ from mpi4py import MPI
 from hpcdist.checkpoint.extra_state import decode, encode_supported
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.models.layers import Arrays
-from hpcdist.models.model import Model, Tally, ignore_name, views
+from hpcdist.models.model import Model, Tally, ignore_name
+from hpcdist.optim.layers import views
 from hpcdist.train.settings.config import Config
 from hpcdist.train.step.batches import MicroBatches, share
 from hpcdist.train.step.strategy import DataParallel, StepBuffers

@@ -13,8 +13,8 @@ from hpcdist.collectives.call_info import is_shared
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
 from hpcdist.models.layers import Arrays, NameCallback
-from hpcdist.models.model import Model, Tally, ignore_name, views
-from hpcdist.optim.layers import Layer, layers_of
+from hpcdist.models.model import Model, Tally, ignore_name
+from hpcdist.optim.layers import Layer, layers_of, views
 from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
 from hpcdist.sgd.reduction.buckets import buckets_of

@@ -11,7 +11,7 @@ import pytest
 from support.pages import HPCDIST, ROOT, blocks
 
 from hpcdist.checkpoint import committed, inspect, read
-from hpcdist.data.sampler import Sampler
+from hpcdist.sgd.order import Sampler
 from hpcdist.train.output import log
 from hpcdist.util.user_code import call_seeded, seed_generators
 

@@ -25,7 +25,7 @@ CODE = """
 import numpy as np
 import torch
 from torch import nn
-from hpcdist.data.sampler import Sampler
+from hpcdist.sgd.order import Sampler
 
 X = torch.randn(120, 4)
 BAD = int(Sampler(120, 5).indices(72, 24)[0])  # in step 4

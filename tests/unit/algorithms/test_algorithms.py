@@ -12,8 +12,8 @@ from support.matrix import WHOLE
 from hpcdist import ScheduleError, algorithms, verify
 from hpcdist.algorithms.binary_blocks import blocks
 from hpcdist.algorithms.double_binary_trees import best_blocks, height
+from hpcdist.schedule import cost
 from hpcdist.schedule.algebra import owned_in_order
-from hpcdist.simulate import cost
 
 SIZES = range(1, 34)
 FLAT = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]

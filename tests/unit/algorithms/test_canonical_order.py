@@ -13,9 +13,9 @@ from hpcdist.cli.main import main
 from hpcdist.collectives.executor.averaged import reduce_canonically
 from hpcdist.collectives.executor.host.interleavings import check_host_programs
 from hpcdist.collectives.tuning.reproducible import choose
+from hpcdist.schedule import cost
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.schedule.summation_order import has_canonical_order
-from hpcdist.simulate import cost
 
 NAMES = [f"reproducible:{variant}" for variant in VARIANTS]
 

@@ -13,8 +13,8 @@ from hpcdist.collectives.decide import decide
 from hpcdist.collectives.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
+from hpcdist.schedule import cost
 from hpcdist.schedule.verify import check_rank_views, verify
-from hpcdist.simulate import cost
 from hpcdist.util.host.placement import numbered
 
 MIB = 1 << 20

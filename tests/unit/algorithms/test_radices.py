@@ -7,9 +7,9 @@ from hpcdist import algorithms
 from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.table import Selection
+from hpcdist.schedule import cost
 from hpcdist.schedule.unbound import INBOXES, MAILBOXES
 from hpcdist.schedule.verify import check_rank_views, verify
-from hpcdist.simulate import cost
 
 
 def trees_of(schedule):

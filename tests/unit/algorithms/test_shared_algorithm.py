@@ -6,12 +6,12 @@ from support.buffers import bits, distinct, in_order, special
 
 from hpcdist import algorithms, verify
 from hpcdist.kernels.reduce import DTYPES, OPS, PIECE, combine_in_order
+from hpcdist.schedule import cost
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.hierarchy import RADIX
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import HERE, OpKind
 from hpcdist.schedule.reach import reach
-from hpcdist.simulate import cost
 
 SHAPES = [[0], [0, 0, 0], [0, 0, 1, 1], [0, 0, 0, 1], [0, 1, 0, 1, 2], [0, 1, 2], list(range(7)) * 3 + [0] * 20]
 

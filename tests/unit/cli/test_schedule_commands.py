@@ -9,7 +9,7 @@ from default_selection import no_environment
 from hpcdist.cli.main import main
 from hpcdist.collectives.tuning.auto import ENVIRONMENT
 from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 
 __all__ = ["no_environment"]  # fixtures
 

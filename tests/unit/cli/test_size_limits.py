@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms import limits
 from hpcdist.cli.main import main
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.util.host import cgroups
 
 

@@ -11,10 +11,10 @@ from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import OpKind
 from hpcdist.schedule.reach import reach
-from hpcdist.simulate.cost import Model
 from hpcdist.transport.shared_memory import NO_SHARED_BUFFERS
 
 ONE, TWO = (0, 0, 0, 0), (0, 0, 1, 1)

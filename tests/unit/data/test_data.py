@@ -12,8 +12,9 @@ import pytest
 from hpcdist.data import dataset, digits, prefetch, teacher
 from hpcdist.data.dataset import Dataset, write
 from hpcdist.data.sample_source import DataError
-from hpcdist.data.sampler import Sampler, part
 from hpcdist.data.validation import validate_all
+from hpcdist.schedule.layout import part
+from hpcdist.sgd.order import Sampler
 
 
 @pytest.fixture

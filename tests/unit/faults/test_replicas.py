@@ -13,7 +13,7 @@ from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.replication.program import ReplicatedProgram
 from hpcdist.faults.replication.replicated import Replicated, assign_groups
 from hpcdist.faults.replication.traffic import traffic
-from hpcdist.simulate.cost import count as counted
+from hpcdist.schedule.cost import count as counted
 from hpcdist.transport.messenger import pack, unpack
 
 GROUPS = [[0, 2, 4], [1, 3, 5]]

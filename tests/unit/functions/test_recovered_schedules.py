@@ -10,7 +10,7 @@ from hpcdist import algorithms
 from hpcdist.algorithms.custom import MAIN
 from hpcdist.cli.main import main
 from hpcdist.functions.simulated.process import schedule_of
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 
 NAME = "explicit:mine.py:allreduce"
 

@@ -14,8 +14,8 @@ from support.matrix import WHOLE
 from support.serial_graphs import run_serially
 from support.thread_transport import ThreadWorld
 
-from hpcdist.collectives.executor.bound_graph import BoundGraph
 from hpcdist.errors import GraphError, ScheduleError
+from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.schedule.layout import Layout, Piece

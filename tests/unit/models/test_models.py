@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from hpcdist.models import MODELS, Transformer
-from hpcdist.models.model import Model, cross_entropy, views
+from hpcdist.models.model import Model, cross_entropy
+from hpcdist.optim.layers import views
 from hpcdist.parallel.experts.model import MixtureOfExperts
 
 SHAPE, CLASSES = (4, 6), 3

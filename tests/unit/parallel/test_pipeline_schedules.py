@@ -7,7 +7,8 @@ from click.testing import CliRunner
 from hpcdist.errors import ScheduleError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.models import MLP
-from hpcdist.models.model import cross_entropy, views
+from hpcdist.models.model import cross_entropy
+from hpcdist.optim.layers import views
 from hpcdist.parallel.pipeline.command import pipeline
 from hpcdist.parallel.pipeline.order import BACKWARD, FORWARD, Action, Order, checked, read
 from hpcdist.parallel.pipeline.schedules import NAMES, make

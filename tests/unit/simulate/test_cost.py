@@ -9,10 +9,10 @@ import pytest
 
 from hpcdist import algorithms
 from hpcdist.algorithms.double_binary_trees import best_blocks
+from hpcdist.schedule import cost
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.ir import Step
 from hpcdist.schedule.segments import EAGER_MESSAGE
-from hpcdist.simulate import cost
-from hpcdist.simulate.cost import Model
 
 # 5 us a message, 12.5 GB/s, 5 ps to reduce a byte; in the table, messages do not overlap
 TABLE_MODEL = Model(alpha=5e-6, beta=1 / 12.5e9, gamma=5e-12, gap=5e-6)

@@ -9,9 +9,9 @@ import pytest
 from hpcdist import algorithms
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.lower import lower
 from hpcdist.simulate import packets
-from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.packets import HEADERS, PACKET
 from hpcdist.simulate.topology import Switches, fitted, uniform_topology

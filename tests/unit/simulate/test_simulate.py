@@ -14,11 +14,11 @@ from hpcdist.algorithms.in_network import in_network
 from hpcdist.cli.main import main
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.cost import Model, predict
 from hpcdist.schedule.ir import Step
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.verify import verify
 from hpcdist.simulate import chakra, collective
-from hpcdist.simulate.cost import Model, predict
 from hpcdist.simulate.network import ECMP, Network
 from hpcdist.simulate.topology import Switches, Topology, fitted, from_cost_model, named, uniform_topology
 from hpcdist.simulate.virtual_time import simulate

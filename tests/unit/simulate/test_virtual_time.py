@@ -9,17 +9,17 @@ from support.graph_cases import mix, programs_of, random_graph
 from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.bound_graph import BoundGraph
 from hpcdist.errors import ScheduleError
+from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.schedule.chunk_map import ChunkMap
+from hpcdist.schedule.cost import Model
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import OpKind
-from hpcdist.simulate import timeline
-from hpcdist.simulate.cost import Model
 from hpcdist.simulate.draw_timeline import draw
 from hpcdist.simulate.virtual_time import simulate
+from hpcdist.timeline import chrome as timeline
 
 MODEL = Model(alpha=1e-5, beta=1e-9, gamma=3e-10)
 EXACT = {"rel": 1e-9}

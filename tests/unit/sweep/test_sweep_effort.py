@@ -6,7 +6,7 @@ import pytest
 from mpi4py import MPI
 from sweep_records import pair
 
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 from hpcdist.sweep import limits, model
 from hpcdist.sweep.timing import SamplingBudget
 

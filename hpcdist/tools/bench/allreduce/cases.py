@@ -25,8 +25,8 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.collective_errors import on_all
 from hpcdist.mpi.world import world
-from hpcdist.simulate import cost
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule import cost
+from hpcdist.schedule.cost import Model
 from hpcdist.sweep.inputs import SUM_BITS, expected, inputs
 from hpcdist.sweep.model import fit
 from hpcdist.sweep.record import segment_name

@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.faults.replication.traffic import traffic
-from hpcdist.simulate.cost import Model, count, predict
+from hpcdist.schedule.cost import Model, count, predict
 from hpcdist.sweep.model import fit
 from hpcdist.sweep.timing import sample
 from hpcdist.tools.bench.harness import rank_results

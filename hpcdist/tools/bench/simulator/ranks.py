@@ -16,7 +16,7 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist.collectives.plan import Plan
 from hpcdist.mpi.world import sleeping_barrier
-from hpcdist.simulate.cost import Model
+from hpcdist.schedule.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Topology, fitted
 from hpcdist.simulate.virtual_time import simulate_plan

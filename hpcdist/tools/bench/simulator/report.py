@@ -14,8 +14,8 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.algorithms.in_network import in_network, pieces_of
+from hpcdist.schedule.cost import Model
 from hpcdist.simulate import collective
-from hpcdist.simulate.cost import Model
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import Switches, from_cost_model, named, uniform_topology
 from hpcdist.simulate.workload import Workload

@@ -20,8 +20,8 @@ from hpcdist.simulate.gpus import GIB
 from hpcdist.simulate.libraries import EXPECTED_ERROR, LIBRARIES, NCCL
 from hpcdist.simulate.mpi_library import MpiLibrary
 from hpcdist.simulate.request import COLLECTIVES, IN_NETWORK, CollectiveRequest, SimulationResult, compared
-from hpcdist.simulate.timeline import write_chrome_trace
 from hpcdist.simulate.virtual_time import MOST_PACKETS
+from hpcdist.timeline.chrome import write_chrome_trace
 from hpcdist.tools.cluster import state
 from hpcdist.tools.planner.commands.simulate_cluster import ClusterOptions, cluster_options
 from hpcdist.tools.planner.commands.simulate_scope import GivenOptions, cluster_reasons, collective_reasons

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import click
 
+from hpcdist.schedule.cost import DEFAULT, Model
 from hpcdist.schedule.ir import Ints
 from hpcdist.simulate import topology_file
-from hpcdist.simulate.cost import DEFAULT, Model
 from hpcdist.simulate.network import ROUTING, SPREAD, Network
 from hpcdist.simulate.topology import MAX_RESOURCES, PRESETS, Topology, fitted, from_cost_model, named
 from hpcdist.sweep.model_file import load_cost_model

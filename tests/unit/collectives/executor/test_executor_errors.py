@@ -10,10 +10,10 @@ from support.thread_transport import ThreadWorld
 
 from hpcdist import algorithms
 from hpcdist.collectives.executor.bind import BoundProgram
-from hpcdist.collectives.executor.bound_graph import BoundGraph
 from hpcdist.collectives.executor.host.arguments import Elements, TypedProgram
 from hpcdist.collectives.executor.host.executor import Executor
 from hpcdist.errors import ArgumentError, GraphError
+from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower as lower_graph
 from hpcdist.schedule.chunk_map import ChunkMap

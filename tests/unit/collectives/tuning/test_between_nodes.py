@@ -6,7 +6,7 @@ from hpcdist.collectives.call_info import CallInfo
 from hpcdist.collectives.decide import decide
 from hpcdist.collectives.programs import chosen_schedule
 from hpcdist.collectives.signature import Signature
-from hpcdist.simulate.cost import traffic
+from hpcdist.schedule.cost import traffic
 
 KIB = 1 << 10
 

@@ -10,9 +10,9 @@ from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.size_classes import CallKind, SizeClasses
 from hpcdist.collectives.tuning import levels, radix
 from hpcdist.kernels.reduce import HOST_DTYPES
+from hpcdist.schedule import cost
 from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.schedule.unbound import Action
-from hpcdist.simulate import cost
 
 KIND = CallKind("allreduce", np.dtype("float32"), "sum", "auto")
 LINKS = pytest.mark.parametrize(("nics", "rate"), [(0, 20e6 / 8), (0, 1e9 / 8), (0, 5e9 / 8), (1, 100e9 / 8)])

@@ -10,7 +10,7 @@ from hpcdist.collectives.preview import resolve
 from hpcdist.collectives.tuning import radix
 from hpcdist.collectives.tuning.auto import ENVIRONMENT, TABLE_ONLY, choose_by_cost_model, load_selection
 from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
-from hpcdist.simulate import cost
+from hpcdist.schedule import cost
 
 __all__ = ["no_environment"]  # fixtures
 

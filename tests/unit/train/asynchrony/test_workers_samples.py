@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from hpcdist.codecs import CODECS
-from hpcdist.data.sampler import Sampler
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.sgd import Momentum
+from hpcdist.sgd.order import Sampler
 from hpcdist.train.asynchrony.messages import Update
 from hpcdist.train.asynchrony.samples import FederatedSamples, GlobalBatchSamples, dirichlet_partition
 from hpcdist.train.asynchrony.shard import Shard

@@ -1,4 +1,4 @@
-"""A rank finds its socket, NUMA node and L3 cache in sysfs, or takes them from HPCDIST_TOPOLOGY."""
+"""A rank finds its socket, NUMA node and L3 cache in sysfs, or takes them from hpcdist_TOPOLOGY."""
 
 import pytest
 

@@ -12,8 +12,6 @@ from functools import lru_cache
 import numpy as np
 import xxhash
 
-from hpcdist.schedule.layout import part as part
-
 
 @lru_cache(maxsize=4)
 def permutation(count: int, seed: int, epoch: int, *window: int) -> np.ndarray:

@@ -19,10 +19,11 @@ from hpcdist.device import Accelerator
 from hpcdist.device.buffers import address_of
 from hpcdist.device.transfers import on_host
 from hpcdist.errors import GraphError
+from hpcdist.graph.events import event_of
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import Memory, Operation, OpKind
-from hpcdist.simulate.timeline import Event, event_of
+from hpcdist.timeline.chrome import Event
 from hpcdist.transport import Request
 from hpcdist.transport.keyed import CountedRequest, Key, KeyedReceive, KeyedTransport
 from hpcdist.util.backoff import wait_until

@@ -12,7 +12,6 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.bound_graph import BoundGraph
 from hpcdist.collectives.executor.progress_thread import background_progress
 from hpcdist.collectives.plan import drop
 from hpcdist.collectives.signature import problem_of_memories
@@ -20,12 +19,13 @@ from hpcdist.device import Accelerator, accelerator_of, current_gpu
 from hpcdist.device.buffers import address_of, problem_with_type
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
+from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.mpi.collective_errors import agree_on, format_rank_messages, on_all, raise_together
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.program import OpKind
-from hpcdist.simulate.timeline import Event
+from hpcdist.timeline.chrome import Event
 from hpcdist.transport.mpi import MpiTransport, transport_of
 
 
