@@ -1,6 +1,6 @@
 """The C interpreter of unbound programs.
 
-`hpcdist.collectives.executor.host.arguments` describes the tuples and the results.
+`hpcdist.collectives.run.host.arguments` describes the tuples and the results.
 It trusts the addresses and the programs that it is given.
 """
 
@@ -82,7 +82,7 @@ class Graph:
 def end_graph_thread() -> None: ...
 
 class Shortcut:
-    """Calls `Engine.enter` in place of `function`; see `hpcdist.collectives.shortcut`."""
+    """Calls `Engine.enter` in place of `function`; see `hpcdist.collectives.call.shortcut`."""
 
     def __new__(cls, source: tuple, /) -> Shortcut:
         """`source` is a `ShortcutSource`."""

@@ -17,7 +17,7 @@ from hpcdist.adapters.backend.engine import Engine
 from hpcdist.adapters.backend.mpi_link import MpiLink
 from hpcdist.adapters.gradient_averager import NO_RANK, GradientAverager, Status, in_backward
 from hpcdist.adapters.replication import broadcast_optimizer, broadcast_tensors, check_alike
-from hpcdist.collectives.programs import identity_of
+from hpcdist.collectives.run.host.programs import identity_of
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.mpi.world import guard

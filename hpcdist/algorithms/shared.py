@@ -1,7 +1,7 @@
 """Intra-node all-reduce schedules for shared memory and bounce buffers.
 
 On one node, every rank reduces its own chunk from all ranks, in rank order. Lowering turns these transfers into reads
-and writes instead of messages. For host arrays, `collectives.tuning.levels` chooses among these schedules and those of
+and writes instead of messages. For host arrays, `collectives.choose.levels` chooses among these schedules and those of
 `multilevel`.
 """
 

@@ -19,7 +19,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.mpi.world import leader_of, node_of

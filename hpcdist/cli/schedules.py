@@ -21,10 +21,9 @@ from hpcdist.algorithms.limits import MAX_INTERLEAVED_RANKS
 from hpcdist.algorithms.mistakes import verify_guarded
 from hpcdist.algorithms.reproducible import REPRODUCIBLE, VARIANTS
 from hpcdist.algorithms.table import canonical_name, family_of
-from hpcdist.collectives.executor.host.interleavings import MESSAGES, check_host_programs, check_program
-from hpcdist.collectives.tuning import radix
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose import radix
+from hpcdist.collectives.choose.auto import ENVIRONMENT
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.errors import ScheduleError
 from hpcdist.functions.simulated.cases import even_length
 from hpcdist.functions.simulated.process import schedule_of, verify_function
@@ -33,9 +32,10 @@ from hpcdist.schedule.grid import grid
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.summation_order import has_canonical_order
 from hpcdist.schedule.verify import StepError, check_form, verify
-from hpcdist.simulate.interleavings import check_all_modes
 from hpcdist.sweep.model_file import load_cost_model
 from hpcdist.sweep.record import bandwidths
+from hpcdist.tools.verify.host_programs import MESSAGES, check_host_programs, check_program
+from hpcdist.tools.verify.interleavings import check_all_modes
 from hpcdist.util.parameters import reported
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.sampling import digits
@@ -479,7 +479,7 @@ def _explain(
     ranks: int, nbytes: int, nodes: tuple[int, ...], table: Selection | None, model: cost.Model | None
 ) -> None:
     """Print the algorithm that "auto" chooses for a plan. The user's `model` counts as a table that has only that."""
-    from hpcdist.collectives.preview import resolve
+    from hpcdist.collectives.choose.preview import resolve
 
     asked = table.path if table else "none"
     if model:

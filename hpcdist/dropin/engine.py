@@ -10,9 +10,9 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.collectives.blocking import BlockingCalls
-from hpcdist.collectives.executor.host.executor import UNLIMITED_NS
-from hpcdist.collectives.tuning.choice import LIBRARY
+from hpcdist.collectives.call.blocking import BlockingCalls
+from hpcdist.collectives.choose.choice import LIBRARY
+from hpcdist.collectives.run.host.executor import UNLIMITED_NS
 from hpcdist.dropin import requests
 from hpcdist.dropin.hooks import EngineHooks
 from hpcdist.dropin.methods import SIZED, Method
@@ -61,7 +61,7 @@ class Engine:
 
     def _by_table(self, defaults: Sizes) -> Sizes:
         """Return the sizes for which the selection table names an algorithm of hpcdist, or else has no rule."""
-        from hpcdist.collectives.table_checks import log_unfit
+        from hpcdist.collectives.choose.table_checks import log_unfit
 
         assert self._calls.programs.table
         log_unfit(self._calls.transport, self._calls.programs.table)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives.arguments import Arguments
+from hpcdist.collectives.agree.arguments import Arguments
 from hpcdist.dropin.datatypes import OPERATORS
 from hpcdist.dropin.messages import Bytes, Message, Vector, message, numbers, vector
 from hpcdist.dropin.specifications import is_in_place

@@ -21,12 +21,13 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.call_info import FAULT_TOLERANT_JOB, CallInfo, engine_here
-from hpcdist.collectives.decide import decide, warn_if_replaced
-from hpcdist.collectives.plan import Collective, Plan
-from hpcdist.collectives.signature import problem_of, signature_of
-from hpcdist.collectives.table_checks import agree_on_custom_algorithms, log_unused
-from hpcdist.collectives.tuning.auto import load_selection
+from hpcdist.collectives.agree.call_info import FAULT_TOLERANT_JOB, CallInfo
+from hpcdist.collectives.agree.signature import problem_of, signature_of
+from hpcdist.collectives.choose.auto import load_selection
+from hpcdist.collectives.choose.decide import decide, warn_if_replaced
+from hpcdist.collectives.choose.table_checks import agree_on_custom_algorithms, log_unused
+from hpcdist.collectives.plan.plan import Collective, Plan
+from hpcdist.collectives.run.host.executor import engine_here
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.membership import join
 from hpcdist.faults.quorum import Quorum, Rules

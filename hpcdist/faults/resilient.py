@@ -14,8 +14,8 @@ from typing import Self
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives import calls
-from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.plan.plan import Plan
 from hpcdist.errors import ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup
 from hpcdist.faults.retry import FaultTolerantGroup

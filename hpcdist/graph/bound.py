@@ -12,9 +12,9 @@ from itertools import islice
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.calls import Call
-from hpcdist.collectives.executor.python import BoundCalls, PythonRunner, RecordingRunner
-from hpcdist.collectives.executor.stream_order import StagedReceive, StagedSend, on_stream
+from hpcdist.collectives.run.operations import Call
+from hpcdist.collectives.run.python import BoundCalls, PythonRunner, RecordingRunner
+from hpcdist.collectives.run.stream_order import StagedReceive, StagedSend, on_stream
 from hpcdist.device import Accelerator
 from hpcdist.device.buffers import address_of
 from hpcdist.device.transfers import on_host

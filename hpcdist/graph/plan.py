@@ -12,9 +12,9 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.progress_thread import background_progress
-from hpcdist.collectives.plan import drop
-from hpcdist.collectives.signature import problem_of_memories
+from hpcdist.collectives.agree.signature import problem_of_memories
+from hpcdist.collectives.plan.plan import drop
+from hpcdist.collectives.run.progress_thread import background_progress
 from hpcdist.device import Accelerator, accelerator_of, current_gpu
 from hpcdist.device.buffers import address_of, problem_with_type
 from hpcdist.device.foreign import as_array

@@ -11,12 +11,13 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike
 
-from hpcdist.collectives import calls
-from hpcdist.collectives.call_info import gather, is_shared
-from hpcdist.collectives.decide import decide_together
-from hpcdist.collectives.signature import signature_of
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
-from hpcdist.collectives.tuning.choice import Source
+from hpcdist.collectives.agree.call_info import is_shared
+from hpcdist.collectives.agree.signature import signature_of
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.choose.auto import ENVIRONMENT
+from hpcdist.collectives.choose.choice import Source
+from hpcdist.collectives.choose.decide import decide_together
+from hpcdist.collectives.plan.capabilities import gather
 from hpcdist.device.host import CPU
 from hpcdist.device.kinds import Device
 from hpcdist.device.paths import AUTO

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcdist.checkpoint.migration import CODEC_MARK, DGC_MARK, HOOK_MARK, ZeroIfAbsent
-from hpcdist.collectives.rounding import DIRECT
+from hpcdist.collectives.choose.rounding import DIRECT
 from hpcdist.device.transfers import on_host
 from hpcdist.optim.layers import FIRST_AXIS, LAST_AXIS, Layer
 from hpcdist.sgd.entries import ASSIGNED_RATE, MISSED, Entries

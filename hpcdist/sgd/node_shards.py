@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
-from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.plan.plan import Plan
 from hpcdist.kernels.host_loops import loops_for
 from hpcdist.optim.optimizer import Array
 from hpcdist.transport.mpi import transport_of

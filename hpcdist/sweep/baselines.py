@@ -8,7 +8,7 @@ from typing import Any
 
 from mpi4py import MPI
 
-from hpcdist.collectives.nccl import group_of
+from hpcdist.collectives.run.library.nccl import group_of
 from hpcdist.device import Accelerator
 from hpcdist.mpi import cvars
 from hpcdist.mpi.collective_errors import on_all

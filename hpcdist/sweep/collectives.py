@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from hpcdist import algorithms
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, is_code
 from hpcdist.algorithms.table import Trait, names
-from hpcdist.collectives.tuning.choice import NCCL
+from hpcdist.collectives.choose.choice import NCCL
 from hpcdist.device.paths import AUTO
 
 ALLREDUCE, PINGPONG = "allreduce", "pingpong"

@@ -13,7 +13,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms.custom import is_own_function
-from hpcdist.collectives.explicit_code import ExplicitRun, trial
+from hpcdist.collectives.run.explicit.function import ExplicitRun, trial
 from hpcdist.device import Accelerator
 from hpcdist.functions.checking import CheckedComm
 from hpcdist.functions.deadlocks import FUNCTION_WATCH

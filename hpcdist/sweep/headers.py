@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from hpcdist.collectives.tuning.table import parse_model
+from hpcdist.collectives.choose.table import parse_model
 from hpcdist.util import typed_json
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Sequence
 
 from hpcdist.algorithms.custom import COMPILED, EXPLICIT, is_explicit
-from hpcdist.collectives.tuning.choice import LIBRARIES
+from hpcdist.collectives.choose.choice import LIBRARIES
 from hpcdist.sweep.record import Timed, of_library
 
 ENGINE = "engine"

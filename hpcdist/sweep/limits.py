@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from mpi4py import MPI
 
 from hpcdist.algorithms import custom
-from hpcdist.collectives.explicit_code import functions_of
+from hpcdist.collectives.run.explicit.function import functions_of
 from hpcdist.functions.loading import why_unsupported
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.mpi.deadlock import SLOWEST_MEMORY, SLOWEST_NETWORK

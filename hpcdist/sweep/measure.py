@@ -28,15 +28,15 @@ from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.algorithms.custom import is_explicit, is_own_function
 from hpcdist.algorithms.table import FAMILIES, family_of
 from hpcdist.algorithms.uses import Reduction
-from hpcdist.collectives import calls
-from hpcdist.collectives.arguments import Arguments, validated_for_plan
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.explicit_code import ExplicitRun, functions_of, guarded_call, trial, trial_for
-from hpcdist.collectives.library import LibraryRun
-from hpcdist.collectives.plan import Plan
-from hpcdist.collectives.signature import Signature
-from hpcdist.collectives.situation import why_unsupported_by_mpi
-from hpcdist.collectives.tuning.choice import LIBRARY, NCCL
+from hpcdist.collectives.agree.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.choose.choice import LIBRARY, NCCL
+from hpcdist.collectives.choose.situation import why_unsupported_by_mpi
+from hpcdist.collectives.plan.plan import Plan
+from hpcdist.collectives.run.explicit.function import ExplicitRun, functions_of, guarded_call, trial, trial_for
+from hpcdist.collectives.run.library.host import LibraryRun
 from hpcdist.device import Accelerator
 from hpcdist.device.paths import AUTO, AWARE, ENVIRONMENT, HOST, STAGED, asked_for
 from hpcdist.errors import AgreedError

@@ -13,7 +13,7 @@ from mpi4py import MPI
 
 from hpcdist.algorithms import layered
 from hpcdist.algorithms.custom import is_compiled
-from hpcdist.collectives.executor.averaged import accumulator_format
+from hpcdist.collectives.agree.signature import accumulator_format
 from hpcdist.device import Accelerator
 from hpcdist.device.accelerator import trim
 from hpcdist.device.ipc_handles import SEEN_BY_MPI

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from hpcdist.collectives.tuning.table import Rule, Selection
+from hpcdist.collectives.choose.table import Rule, Selection
 from hpcdist.schedule import cost
 from hpcdist.sweep import report, tune
 from hpcdist.sweep.headers import check_header

@@ -9,10 +9,9 @@ from dataclasses import replace
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives.call_info import engine_here
-from hpcdist.collectives.executor.host.arguments import Elements, RunArguments, TypedProgram
-from hpcdist.collectives.executor.host.bound import HostRun
-from hpcdist.collectives.executor.host.executor import Executor
+from hpcdist.collectives.run.host.arguments import Elements, RunArguments, TypedProgram
+from hpcdist.collectives.run.host.bound import HostRun
+from hpcdist.collectives.run.host.executor import Executor, engine_here
 from hpcdist.device.buffers import address_of
 from hpcdist.schedule.cost import Model
 from hpcdist.schedule.ir import Ints, Rows, Schedule, Step

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, as_explicit, is_code, is_custom, is_explicit
-from hpcdist.collectives.tuning import radix
-from hpcdist.collectives.tuning.table import Rule
+from hpcdist.collectives.choose import radix
+from hpcdist.collectives.choose.table import Rule
 from hpcdist.device.paths import AWARE, HOST
 from hpcdist.sweep import deviation, kinds, tune
 from hpcdist.sweep.collectives import (

@@ -10,7 +10,7 @@ from matplotlib.colors import to_hex, to_rgb
 
 from hpcdist.algorithms import ONE_KERNEL, SHARED
 from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, MAIN
-from hpcdist.collectives.tuning.choice import LIBRARIES, NCCL
+from hpcdist.collectives.choose.choice import LIBRARIES, NCCL
 from hpcdist.sweep.collectives import COLLECTIVES, OF_NCCL
 from hpcdist.sweep.record import CALL
 from hpcdist.util import charts

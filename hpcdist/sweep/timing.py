@@ -17,9 +17,9 @@ from time import perf_counter
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives.arguments import Arguments, validated
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.library import LibraryCall
+from hpcdist.collectives.agree.arguments import Arguments, validated
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.run.library.host import LibraryCall
 from hpcdist.schedule.cost import Model
 
 LEAST_SAMPLES = 3

@@ -22,11 +22,11 @@ from statistics import geometric_mean
 from typing import Any, NamedTuple
 
 from hpcdist.algorithms import SHARED
-from hpcdist.collectives.call_info import is_shared
-from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.tuning import radix
-from hpcdist.collectives.tuning.choice import LIBRARIES, LIBRARY, NCCL
-from hpcdist.collectives.tuning.table import Bracket, Rule
+from hpcdist.collectives.agree.call_info import is_shared
+from hpcdist.collectives.choose import radix
+from hpcdist.collectives.choose.choice import LIBRARIES, LIBRARY, NCCL
+from hpcdist.collectives.choose.preview import resolve
+from hpcdist.collectives.choose.table import Bracket, Rule
 from hpcdist.device.paths import HOST
 from hpcdist.sweep.collectives import COLLECTIVES, PINGPONG, is_selectable
 from hpcdist.sweep.record import Record, by_route, grouped, of_library

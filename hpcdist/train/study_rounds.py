@@ -15,7 +15,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.algorithms.custom import is_own_function
-from hpcdist.collectives.explicit_code import guarded_call
+from hpcdist.collectives.run.explicit.function import guarded_call
 from hpcdist.device.clock import clock_of
 from hpcdist.device.host import CPU
 from hpcdist.functions.failures import WrongFunctionError

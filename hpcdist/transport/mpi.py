@@ -89,7 +89,7 @@ class MpiTransport(Members):
         self.exported: dict[int, list[object]] = {}
         self.devices: dict[str, Accelerator] = {}  # of its plans, by identity
         self.lost_peer_data: dict[tuple[str, ...], str | None] = {}  # the result of `peer_access`, by the ranks' GPUs
-        self.compiles_graphs: dict[tuple[str, str], bool] = {}  # the result of `device_check`, by the data paths
+        self.compiles_graphs: dict[tuple[str, str], bool] = {}  # by the data paths; see `run.gpu.check`
         self.dropped: set[int] = set()  # tags of plans that were garbage-collected on this rank
         self._open_sends: defaultdict[int, OpenSends] = defaultdict(OpenSends)  # by tag
         self._next_tag = 0

@@ -1,6 +1,6 @@
 /* The interpreter of one rank's programs. It uses neither Python nor MPI's headers.
  *
- * `hpcdist.schedule.unbound` defines the programs, and `hpcdist.collectives.executor.host.reference` interprets them in
+ * `hpcdist.schedule.unbound` defines the programs, and `hpcdist.collectives.run.host.reference` interprets them in
  * Python. The enumerations here have the order of their Python counterparts. */
 #ifndef HPCDIST_ENGINE_H
 #define HPCDIST_ENGINE_H

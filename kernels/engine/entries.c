@@ -1,6 +1,6 @@
 #include "entries.h"
 
-/* The program for one kind of call and one size class. `hpcdist.collectives.executor.host.arguments.Entry` describes
+/* The program for one kind of call and one size class. `hpcdist.collectives.run.host.arguments.Entry` describes
  * it. */
 struct Entry {
     PyObject *record; /* owns the objects below */

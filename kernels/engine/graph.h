@@ -1,6 +1,6 @@
 /* The interpreter of one rank's device graphs, and its thread. It uses no header of Python, MPI or CUDA.
  *
- * `hpcdist.collectives.executor.gpu.graph` defines the graphs, and `reference` next to it interprets them in Python.
+ * `hpcdist.collectives.run.gpu.graph` defines the graphs, and `reference` next to it interprets them in Python.
  * The enumerations here have the order of their Python counterparts. */
 #ifndef HPCDIST_GRAPH_H
 #define HPCDIST_GRAPH_H

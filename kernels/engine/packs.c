@@ -1,4 +1,4 @@
-/* The loops of `hpcdist.collectives.fusion` over the members of a list or dict. */
+/* The loops of `hpcdist.collectives.call.fusion` over the members of a list or dict. */
 #include "module.h"
 
 #include "arrays.h"

@@ -7,9 +7,9 @@ import gpus
 import pytest
 from mpi4py import MPI
 
-from hpcdist.collectives.executor.bind import allocate_scratch
-from hpcdist.collectives.executor.gpu.graph import DeviceGraph
-from hpcdist.collectives.executor.gpu.reference import PythonRun
+from hpcdist.collectives.run.bind import allocate_scratch
+from hpcdist.collectives.run.gpu.graph import DeviceGraph
+from hpcdist.collectives.run.gpu.reference import PythonRun
 from hpcdist.device.paths import PEER
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.transport.mpi import transport_of
@@ -43,7 +43,7 @@ def device_run(program, transport, buffer, source=None, copy_from=None, op="sum"
     """Bind a program to device arrays with the forced interpreter, or else with the one in Python. Collective."""
     interpreter = PythonRun
     if os.environ.get("HPCDIST_GPU_EXECUTOR") == "compiled":
-        from hpcdist.collectives.executor.gpu.compiled import CompiledRun as interpreter
+        from hpcdist.collectives.run.gpu.compiled import CompiledRun as interpreter
     graph = DeviceGraph(program, peers, copies_input=copy_from is not None)
     if inbox is None:
         inbox = allocate_scratch(program, buffer.dtype, DEVICE)

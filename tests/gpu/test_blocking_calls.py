@@ -13,8 +13,8 @@ from support import canonical
 from support.collective_cases import assert_same_error
 
 import hpcdist
-from hpcdist.collectives import blocking
-from hpcdist.collectives.plan import Collective
+from hpcdist.collectives.call import blocking
+from hpcdist.collectives.plan.plan import Collective
 from hpcdist.device import cuda_aware, paths
 from hpcdist.device.cuda_streams import CudaStream
 from hpcdist.device.transfers import downloader

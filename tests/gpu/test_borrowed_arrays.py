@@ -11,8 +11,8 @@ from executor_support import RANK, SIZE, executor
 from gpus import cupy
 
 import hpcdist
-from hpcdist.collectives import device_calls
-from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.call import device_calls
+from hpcdist.collectives.call.blocking import calls_of
 
 __all__ = ["executor"]  # fixtures
 

@@ -44,7 +44,7 @@ import hpcdist
 hpcdist.select_gpu()
 import cupy
 from mpi4py import MPI
-from hpcdist.collectives import nccl
+from hpcdist.collectives.run.library import nccl
 nccl.FAILURE_PATIENCE = 0.5
 os.environ["EMULATED_NCCL_BROKEN"] = str(MPI.COMM_WORLD.rank)
 hpcdist.plan(MPI.COMM_WORLD, cupy.ones(4, "float32"), algorithm="nccl")

@@ -30,8 +30,8 @@ from support.buffers import bits, check, distinct, special
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.executor import stream_order
-from hpcdist.collectives.executor.bind import BoundProgram, allocate_scratch
+from hpcdist.collectives.run import stream_order
+from hpcdist.collectives.run.bind import BoundProgram, allocate_scratch
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
 from hpcdist.device.paths import PEER, STAGED
 from hpcdist.kernels.reduce import DTYPES, OPS

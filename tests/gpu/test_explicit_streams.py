@@ -11,7 +11,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import explicit
-from hpcdist.collectives.explicit_code import ExplicitRun
+from hpcdist.collectives.run.explicit.function import ExplicitRun
 from hpcdist.device.accelerator import idle
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]

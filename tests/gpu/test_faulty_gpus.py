@@ -8,8 +8,8 @@ from gpus import cupy
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import device_calls
-from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.call import device_calls
+from hpcdist.collectives.call.blocking import calls_of
 from hpcdist.device.cuda import CudaAccelerator, CudaStream
 from hpcdist.device.paths import AWARE, PEER, STAGED
 

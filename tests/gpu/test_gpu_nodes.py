@@ -8,7 +8,7 @@ from gpus import cupy
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import device_plans
+from hpcdist.collectives.run.gpu import plans as device_plans
 from hpcdist.device.cuda import CudaAccelerator
 from hpcdist.device.paths import AWARE, PEER, STAGED
 from hpcdist.train.output import gpu_paths

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from support.radix_cases import DTYPES_AND_OPS, called, planned, values_of
 
-from hpcdist.collectives.tuning import radix
+from hpcdist.collectives.choose import radix
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.extra_ranks(7)]
 

@@ -14,7 +14,7 @@ from support.sweep_ranks import folder
 
 import hpcdist
 from hpcdist.algorithms.custom import EXPLICIT_MAIN, MAIN
-from hpcdist.collectives import nccl
+from hpcdist.collectives.run.library import nccl
 from hpcdist.sweep import tune
 from hpcdist.sweep.collectives import COLLECTIVES, NCCL_CALLS, WITH_PHASES
 from hpcdist.sweep.run import Sweep

@@ -13,7 +13,7 @@ from support.sweep_ranks import after, folder
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES, OPS

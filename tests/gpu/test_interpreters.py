@@ -72,7 +72,7 @@ def test_the_default_is_the_interpreter_in_c(comm, memory, caplog):
 
 @cuda_emulation.only
 def test_the_variable_forces_an_interpreter_without_the_check(comm, memory, executor, monkeypatch):
-    monkeypatch.setattr("hpcdist.collectives.device_check._check", None)
+    monkeypatch.setattr("hpcdist.collectives.run.gpu.check._check", None)
     assert runs_in_c(comm, memory.path) == (executor == "compiled")
 
 

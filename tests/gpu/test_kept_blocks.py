@@ -18,7 +18,7 @@ from support import sweep_cases
 
 import hpcdist
 from hpcdist import explicit
-from hpcdist.collectives import decide
+from hpcdist.collectives.choose import decide
 from hpcdist.device import cuda
 from hpcdist.device.accelerator import keeping_blocks
 from hpcdist.device.ipc_handles import AlreadyMappedError

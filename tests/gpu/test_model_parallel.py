@@ -8,7 +8,7 @@ import pytest
 from cuda_emulation import counting
 from mpi4py import MPI
 
-from hpcdist.collectives.call_info import gpu_for_messages
+from hpcdist.collectives.plan.capabilities import gpu_for_messages
 from hpcdist.device.paths import AWARE
 from hpcdist.errors import ArgumentError
 from hpcdist.parallel.experts import Dispatcher

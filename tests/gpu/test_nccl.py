@@ -15,8 +15,8 @@ from support.collective_cases import assert_same_error
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
-from hpcdist.collectives import nccl
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
+from hpcdist.collectives.run.library import nccl
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
 from hpcdist.sweep import command
 from hpcdist.tools.analyze.logs.sweeps import read_results, summarized
@@ -66,8 +66,8 @@ def test_each_dtype_and_operator_reaches_nccl_with_the_right_codes(comm):
 def test_no_other_dtype_or_operator_reaches_nccl():
     for dtype in HOST_DTYPES:
         for op in ops_for(HOST_DTYPES[dtype]):
-            signature = hpcdist.collectives.signature.Signature("allreduce", 1, dtype, op, "nccl", memory="cuda")
-            is_refused = hpcdist.collectives.situation.why_unsupported_by_nccl(signature)
+            signature = hpcdist.collectives.agree.signature.Signature("allreduce", 1, dtype, op, "nccl", memory="cuda")
+            is_refused = hpcdist.collectives.choose.situation.why_unsupported_by_nccl(signature)
             assert bool(is_refused) != ((dtype, op) in OFFERED)
 
 

@@ -10,7 +10,7 @@ from executor_support import RANK, SIZE, executor, peer_only
 from gpus import cupy
 
 import hpcdist
-from hpcdist.collectives import blocking
+from hpcdist.collectives.call import blocking
 from hpcdist.kernels import device as kernels
 from hpcdist.kernels.reduce import HOST_DTYPES
 

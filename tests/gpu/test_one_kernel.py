@@ -15,7 +15,7 @@ from support.kernel_references import combined
 from test_blocking_calls import assert_same, numbers
 
 import hpcdist
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.kernels import allreduce, device
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for
@@ -93,14 +93,14 @@ def test_a_call_is_one_launch_without_a_copy_a_wait_or_a_message(comm, monkeypat
     x = cupy.zeros(5000, np.float32)
     plan = hpcdist.plan(comm, x, algorithm=ONE)
     hpcdist.allreduce(comm, x, algorithm=ONE)
-    calls = hpcdist.collectives.blocking.calls_of(comm)
+    calls = hpcdist.collectives.call.blocking.calls_of(comm)
     assert plan.bound.requests == []
     assert SIZE == 1 or calls.is_one_node  # the ranks compare their calls through shared memory
     with monkeypatch.context() as patched, counting() as counted:
         patched.setattr(calls.transport, "comm", None)
         for count in range(4990, 5000):
             plan()
-            calls.run(hpcdist.collectives.arguments.Arguments("allreduce", x[:count], None, algorithm=ONE))
+            calls.run(hpcdist.collectives.agree.arguments.Arguments("allreduce", x[:count], None, algorithm=ONE))
     assert +counted == {"launches": 20}
     plan.close()
 
@@ -134,7 +134,7 @@ def test_only_a_table_makes_auto_take_it_and_calls_are_still_compared(comm):
 def test_a_kernel_whose_peer_never_comes_fails_its_stream(comm, monkeypatch, how):
     x = cupy.ones(10, np.float32)
     with monkeypatch.context() as patched:
-        patched.setattr("hpcdist.collectives.executor.gpu.one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
+        patched.setattr("hpcdist.collectives.run.gpu.one_kernel.TIMEOUTS", 1e-4 if how == "gave up after" else 1e4)
         plan = hpcdist.plan(comm, x, algorithm=ONE)
     if RANK == 0:
         with gpus.new_stream():

@@ -9,9 +9,11 @@ from support.collective_cases import assert_same_error
 
 import hpcdist
 from hpcdist import Form, Graph, Layout
-from hpcdist.collectives import device_library, nccl, peer_access, start_order
-from hpcdist.collectives.plan import Plan
-from hpcdist.collectives.plan_cache import INTERRUPTED
+from hpcdist.collectives.call.plan_cache import INTERRUPTED
+from hpcdist.collectives.plan.plan import Plan
+from hpcdist.collectives.run.gpu import peer_access
+from hpcdist.collectives.run.library import gpu as device_library
+from hpcdist.collectives.run.library import nccl, start_order
 from hpcdist.device.cuda import CudaAccelerator
 from hpcdist.device.paths import AWARE, PEER
 from hpcdist.errors import AgreedError

@@ -31,7 +31,7 @@ from mpi4py import MPI
 os.environ["UCX_RCACHE_ENABLE"] = "n"  # too late for UCX
 import hpcdist
 from hpcdist import explicit
-from hpcdist.collectives.call_info import gpu_for_messages
+from hpcdist.collectives.plan.capabilities import gpu_for_messages
 
 comm = MPI.COMM_WORLD
 

@@ -14,8 +14,8 @@ from support import thread_transport
 from support.buffers import bits, distinct
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.bind import BoundProgram
-from hpcdist.collectives.executor.stream_order import prepare
+from hpcdist.collectives.run.bind import BoundProgram
+from hpcdist.collectives.run.stream_order import prepare
 from hpcdist.device import shared_streams
 from hpcdist.device.cuda import CudaStream
 from hpcdist.kernels.reduce import DTYPES, OPS

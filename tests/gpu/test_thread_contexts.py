@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]
 LATE_GPU = """
 import queue
 import cupy
-from hpcdist.collectives.executor.progress_thread import PROGRESS, PendingRun
+from hpcdist.collectives.run.progress_thread import PROGRESS, PendingRun
 from hpcdist.device import driver
 
 def in_thread(function):

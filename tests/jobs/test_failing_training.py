@@ -85,7 +85,7 @@ def allreduce(comm, buffer):
 allreduce.overlaps = True
 
 if __name__ == "__main__":
-    from hpcdist.collectives import explicit_code
+    from hpcdist.collectives.run.explicit import function as explicit_code
     explicit_code._why_no_overlap = lambda *_: {obstacle!r}
     weights = [np.zeros(3), np.zeros(4)]
     name = "explicit:loop.py:allreduce"

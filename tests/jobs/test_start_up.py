@@ -63,5 +63,5 @@ def test_the_first_allreduce_loads_no_heavy_module(tmp_path):
     assert done.returncode == 0, done.stderr
     for rank in range(2):
         loaded = set(json.loads((tmp_path / f"{rank}.json").read_text()))
-        assert "hpcdist.collectives.calls" in loaded
+        assert "hpcdist.collectives.call.calls" in loaded
         assert sorted(loaded & NOT_NEEDED) == []

@@ -76,7 +76,7 @@ def test_a_rank_that_has_ended_completes_its_run_with_a_late_one(tmp_path, algor
 
 
 STUCK = """
-from hpcdist.collectives import library
+from hpcdist.collectives.run.library import host as library
 library.is_as_fast_nonblocking = lambda *_: False
 plan = hpcdist.plan(comm, x, algorithm="mpi")
 plan.bound._call = threading.Event().wait

@@ -10,7 +10,7 @@ from support.training import die_after, train
 import hpcdist
 from hpcdist.algorithms.table import FAMILIES, family_of
 from hpcdist.algorithms.uses import Use
-from hpcdist.collectives import library
+from hpcdist.collectives.run.library import host as library
 from hpcdist.errors import ArgumentError
 from hpcdist.optim.layers import layers_of
 from hpcdist.sgd.reduction.buckets import buckets_of

@@ -32,12 +32,12 @@ from support.buffers import bits
 from support.matrix import WHOLE
 
 import hpcdist
-from hpcdist.collectives import blocking
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.programs import SINGLE_COPY
-from hpcdist.collectives.tuning import auto
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.call import blocking
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.choose import auto
+from hpcdist.collectives.choose.auto import ENVIRONMENT
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
+from hpcdist.collectives.run.host.programs import SINGLE_COPY
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import HOST_DTYPES, ops_for

@@ -13,9 +13,9 @@ from support.matrix import SELECTED, WHOLE
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.executor.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
-from hpcdist.collectives.situation import SMALL
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.situation import SMALL
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
+from hpcdist.collectives.run.host.banks import BANK_NBYTES, bank_nbytes_for, buffer_nbytes
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.kernels.reduce import DTYPES, OPS, binary

@@ -9,7 +9,7 @@ from support.collective_cases import COMM, LAST, RANK, SIZE, assert_same_error
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.decide import LARGEST_MESSAGE
+from hpcdist.collectives.choose.decide import LARGEST_MESSAGE
 
 pytestmark = pytest.mark.mpi
 

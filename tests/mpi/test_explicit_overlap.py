@@ -17,7 +17,7 @@ from support.training import die_after, final_bits, train
 
 import hpcdist
 from hpcdist.algorithms.custom import MAIN
-from hpcdist.collectives import explicit_code
+from hpcdist.collectives.run.explicit import function as explicit_code
 from hpcdist.functions.sleeping import SleepingComm
 from hpcdist.timeline.events import CALLS, of_kind
 from hpcdist.util.recorder import Kind

@@ -7,9 +7,9 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import fusion
-from hpcdist.collectives.blocking import MAX_FORMS, BlockingCalls, calls_of
-from hpcdist.collectives.executor.host.arguments import REFUSED
+from hpcdist.collectives.call import fusion
+from hpcdist.collectives.call.blocking import MAX_FORMS, BlockingCalls, calls_of
+from hpcdist.collectives.run.host.arguments import REFUSED
 
 pytestmark = pytest.mark.mpi
 

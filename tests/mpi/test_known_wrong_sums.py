@@ -6,7 +6,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms, explicit
-from hpcdist.collectives.signature import CALLS
+from hpcdist.collectives.agree.signature import CALLS
 from hpcdist.train.settings.config import Config, ConfigError
 
 pytestmark = pytest.mark.mpi

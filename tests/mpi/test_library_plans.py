@@ -8,8 +8,8 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import library
-from hpcdist.collectives.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.agree.arguments import Arguments, validated_for_plan
+from hpcdist.collectives.run.library import host as library
 from hpcdist.errors import ArgumentError
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import notes

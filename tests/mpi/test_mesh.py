@@ -15,7 +15,7 @@ from support.train_folders import cache
 from support.training import alone, close, final_bits, train
 
 from hpcdist.checkpoint import inspect, read
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.data import text
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.mesh import Mesh

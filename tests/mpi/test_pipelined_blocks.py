@@ -5,7 +5,7 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import programs
+from hpcdist.collectives.run.host import programs
 from hpcdist.kernels.reduce import HOST_DTYPES
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3, 5, 6)]

@@ -7,10 +7,10 @@ import pytest
 from support.radix_cases import DTYPES_AND_OPS, called, on_nodes, planned, values_of
 
 import hpcdist
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.size_classes import CallKind
-from hpcdist.collectives.tuning import radix
-from hpcdist.collectives.tuning.levels import nominal_model
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.call.size_classes import CallKind
+from hpcdist.collectives.choose import radix
+from hpcdist.collectives.choose.levels import nominal_model
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.schedule.segments import EAGER_MESSAGE

@@ -7,8 +7,8 @@ from support.collective_cases import assert_same_error
 
 import hpcdist
 from hpcdist import Form, Graph, Layout
-from hpcdist.collectives.plan import Plan
-from hpcdist.collectives.plan_cache import INTERRUPTED
+from hpcdist.collectives.call.plan_cache import INTERRUPTED
+from hpcdist.collectives.plan.plan import Plan
 from hpcdist.errors import AgreedError
 
 pytestmark = pytest.mark.mpi

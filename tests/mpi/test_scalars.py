@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives.blocking import BlockingCalls
+from hpcdist.collectives.call.blocking import BlockingCalls
 from hpcdist.kernels.reduce import HOST_DTYPES, HOST_OPS
 
 pytestmark = pytest.mark.mpi

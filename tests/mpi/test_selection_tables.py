@@ -11,12 +11,13 @@ from support.blocking_cases import COLLECTIVES, Case
 
 import hpcdist
 from hpcdist.algorithms.custom import ALLOW_CODE
-from hpcdist.collectives import library, situation
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.call_info import CallInfo
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.signature import Signature
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.agree.call_info import CallInfo
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.choose import situation
+from hpcdist.collectives.choose.decide import decide
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
+from hpcdist.collectives.run.library import host as library
 from hpcdist.device.paths import PathSupport
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.faults.quorum_group import QuorumGroup

@@ -12,8 +12,8 @@ from support.buffers import bits, bits_of_numbers, check, distinct, in_order, sp
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives import blocking
-from hpcdist.collectives.situation import LEAST_WITHOUT_FLAGS
+from hpcdist.collectives.call import blocking
+from hpcdist.collectives.choose.situation import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 

@@ -8,8 +8,8 @@ from support.sweep_cases import options
 from support.sweep_ranks import WORLD, after, folder
 
 from hpcdist.algorithms import ALLREDUCE
-from hpcdist.collectives.calls import plan
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.call.calls import plan
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.errors import ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS
 from hpcdist.schedule import cost

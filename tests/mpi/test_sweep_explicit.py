@@ -8,7 +8,7 @@ from support.sweep_cases import options
 from support.sweep_ranks import folder
 
 from hpcdist.algorithms.custom import EXPLICIT_MAIN
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.errors import AgreedError
 from hpcdist.sweep.collectives import WITH_PHASES
 from hpcdist.sweep.run import Sweep

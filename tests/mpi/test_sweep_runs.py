@@ -13,7 +13,7 @@ from mpi4py import MPI
 from support.sweep_cases import options
 from support.sweep_ranks import WORLD, folder
 
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.cvars import Control
 from hpcdist.sweep import inputs, limits, record

@@ -10,7 +10,7 @@ import pytest
 from support.sweep_cases import options
 from support.sweep_ranks import WORLD, folder
 
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.schedule import cost
 from hpcdist.sweep import figure, limits, memory, model, run, scaling

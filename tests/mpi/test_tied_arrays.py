@@ -6,7 +6,7 @@ from mpi4py import MPI
 from support.shared_memory_laws import NumPy, holds
 
 import hpcdist
-from hpcdist.collectives import fusion
+from hpcdist.collectives.call import fusion
 
 pytestmark = pytest.mark.mpi
 

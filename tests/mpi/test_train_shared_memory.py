@@ -15,8 +15,8 @@ from train_support import COMM, data, execution, make_trainer, whole
 
 import hpcdist
 from hpcdist.algorithms import ALLREDUCE, SHARED
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.auto import ENVIRONMENT
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.data.dataset import Dataset
 from hpcdist.errors import AgreedError
 from hpcdist.train import run as life_cycle

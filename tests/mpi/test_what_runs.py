@@ -9,12 +9,12 @@ from support.blocking_cases import COLLECTIVES, algorithms_of
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives import plan as plans
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.executor.host.interleavings import expected_results
-from hpcdist.collectives.size_classes import CallKind
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.call.size_classes import CallKind
+from hpcdist.collectives.plan import plan as plans
 from hpcdist.kernels.extension import SWITCH
 from hpcdist.schedule.ir import Rows, Step
+from hpcdist.tools.verify.host_programs import expected_results
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.compiled]
 

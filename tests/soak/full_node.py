@@ -14,14 +14,14 @@ import numpy as np
 from support.machines import CACHE, machine, sent_by_nodes
 from support.one_process import OneNode, aligned
 
-from hpcdist.collectives.executor.host.arguments import DONE, Elements, TypedProgram
-from hpcdist.collectives.executor.host.banks import BANK_NBYTES
-from hpcdist.collectives.executor.host.interleavings import nodes_of
-from hpcdist.collectives.executor.host.reference import ReferenceEngine
-from hpcdist.collectives.tuning import levels
+from hpcdist.collectives.choose import levels
+from hpcdist.collectives.run.host.arguments import DONE, Elements, TypedProgram
+from hpcdist.collectives.run.host.banks import BANK_NBYTES
+from hpcdist.collectives.run.host.reference import ReferenceEngine
 from hpcdist.device.buffers import address_of
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import CACHE_LINE, Action
+from hpcdist.tools.verify.host_programs import nodes_of
 from hpcdist.util.sizes import format_bytes
 from soak.reports import heading, table
 

@@ -22,7 +22,7 @@ hpcdist.select_gpu()
 import cupy  # noqa: E402
 from mpi4py import MPI  # noqa: E402
 
-from hpcdist.collectives import blocking  # noqa: E402
+from hpcdist.collectives.call import blocking  # noqa: E402
 from hpcdist.transport import mpi as transports  # noqa: E402
 
 # Microseconds of the host in a real driver or MPI library, in the order of the stand-in's counters. The prices of the

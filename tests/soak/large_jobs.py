@@ -29,8 +29,8 @@ from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint
 from hpcdist.checkpoint.saving import BackgroundSave, marker_path
 from hpcdist.checkpoint.shards import Shard
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.size_classes import CallKind
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.call.size_classes import CallKind
 from hpcdist.faults.quorum import Quorum, Rules
 from hpcdist.faults.quorum_server import Heartbeat, QuorumServer
 from hpcdist.mpi.out_of_band import Peer

@@ -36,7 +36,7 @@ LIMIT = 900  # seconds for one run of pytest; a single test has 60
 UNIT = (
     0,
     "unit/kernels/test_engine.py",
-    "unit/collectives/executor/test_interleavings.py",
+    "unit/collectives/run/test_interleavings.py",
     "unit/algorithms/test_multilevel.py",
 )
 CALLS = (3, *(f"mpi/test_{name}.py" for name in ("blocking", "bounced", "plain_errors", "what_runs", "levels")))
@@ -52,7 +52,7 @@ PARTS = {
     ),
     "lowering": ("hpcdist/schedule", "stages.py unbound.py", (CALLS, UNIT, PLANS)),
     "executor": (
-        "hpcdist/collectives/executor/host",
+        "hpcdist/collectives/run/host",
         "arguments.py bound.py executor.py reference.py",
         (CALLS, PLANS, UNIT),
     ),

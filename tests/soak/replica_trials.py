@@ -73,7 +73,7 @@ def plain(algorithm: str, size: int, count: int = COUNT) -> bytes:
     """Return the bytes of the reference result, computed on `size` unreplicated ranks."""
     from support.thread_transport import ThreadWorld
 
-    from hpcdist.collectives.executor.bind import BoundProgram
+    from hpcdist.collectives.run.bind import BoundProgram
     from hpcdist.schedule.chunk_map import ChunkMap
     from hpcdist.schedule.lower import lower
 

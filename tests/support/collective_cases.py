@@ -12,8 +12,8 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.plan import CACHED_BUFFERS
-from hpcdist.collectives.plan_cache import CACHED_PLANS
+from hpcdist.collectives.call.plan_cache import CACHED_PLANS
+from hpcdist.collectives.plan.plan import CACHED_BUFFERS
 from hpcdist.device.paths import HOST
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.kernels.reduce import DTYPES, OPS

@@ -3,7 +3,7 @@
 import numpy as np
 
 import hpcdist
-from hpcdist.collectives.explicit_code import functions_of
+from hpcdist.collectives.run.explicit.function import functions_of
 from support.function_styles import HEAD, STYLES, SWING
 
 # Träff's circulant algorithm, on a rotated copy. Its messages are packed wherever they wrap around.

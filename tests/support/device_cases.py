@@ -10,8 +10,8 @@ import pytest
 
 import hpcdist
 from hpcdist import algorithms
-from hpcdist.collectives.decide import SEGMENTS
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.decide import SEGMENTS
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.device import cuda_aware, paths, shared_streams
 from hpcdist.device.paths import AUTO, AWARE, PEER, STAGED
 from hpcdist.errors import AgreedError

@@ -6,7 +6,7 @@ from graphlib import TopologicalSorter
 from itertools import combinations, pairwise
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.gpu.graph import BUFFER, FIRST_IMPORT, INPUT, NOWHERE, DeviceGraph, NodeKind
+from hpcdist.collectives.run.gpu.graph import BUFFER, FIRST_IMPORT, INPUT, NOWHERE, DeviceGraph, NodeKind
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.reach import Reach, reach

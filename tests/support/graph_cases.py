@@ -10,7 +10,7 @@ from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.schedule.program import Memory
-from hpcdist.simulate.interleavings import run_interleaved
+from hpcdist.tools.verify.interleavings import run_interleaved
 from support.serial_graphs import run_serially
 from support.thread_transport import ThreadWorld
 

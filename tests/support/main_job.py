@@ -12,7 +12,7 @@ ON_ONE_PROCESS = (
     "tests/jobs/test_example_jobs.py",  # slow, so it is far from the README's test, and goes to another worker
     "tests/unit/checkpoint/test_checkpoint.py",
     "tests/unit/checkpoint/test_checkpoint_faults.py",
-    "tests/unit/collectives/executor/test_device_graph.py",
+    "tests/unit/collectives/run/test_device_graph.py",
     "tests/unit/collectives/test_decide.py",
     "tests/unit/kernels/test_engine.py",
     "tests/unit/kernels/test_reduce_kernels.py",

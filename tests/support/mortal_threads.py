@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.bind import BoundProgram
+from hpcdist.collectives.run.bind import BoundProgram
 from hpcdist.faults.retry import FaultTolerantGroup
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower

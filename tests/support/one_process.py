@@ -4,8 +4,8 @@ import random
 
 import numpy as np
 
-from hpcdist.collectives.executor.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
-from hpcdist.collectives.executor.host.reference import ReferenceEngine
+from hpcdist.collectives.run.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
+from hpcdist.collectives.run.host.reference import ReferenceEngine
 from hpcdist.device.buffers import address_of
 from hpcdist.schedule.unbound import BANKS
 from hpcdist.transport import Library

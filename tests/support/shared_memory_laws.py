@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives import fusion
-from hpcdist.collectives.blocking import calls_of
+from hpcdist.collectives.call import fusion
+from hpcdist.collectives.call.blocking import calls_of
 from hpcdist.sgd import tree
 
 COMM = MPI.COMM_WORLD

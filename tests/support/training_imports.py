@@ -8,16 +8,16 @@ SIDE_TOOLS = ("tools", "controller", "faults", "simulate", "sweep", "checkpoint.
 UNUSED_FEATURES = (
     *("train.asynchrony", "parallel", "graph", "codecs", "checkpoint.partner", "train.dry_run"),
     *(
-        "collectives.executor.gpu",
-        "collectives.executor.bind",
-        "collectives.nccl",
+        "collectives.run.gpu",
+        "collectives.run.bind",
+        "collectives.run.library.nccl",
         "device.cuda",
         "data.importing",
         "data.tables.table_files",
     ),
     *("data.workers", "data.from_code", "data.encoding", "models.convnet", "models.transformer", "algorithms.rails"),
     *("checkpoint.collective", "train.output.tensorboard", "optim.noise", "algorithms.mistakes"),
-    *("train.step.codec_report", "train.data_copies", "collectives.explicit_thread"),
+    *("train.step.codec_report", "train.data_copies", "collectives.run.explicit.thread"),
 )
 
 TRAIN = """

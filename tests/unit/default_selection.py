@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.choose.auto import ENVIRONMENT
 
 
 @pytest.fixture(autouse=True)

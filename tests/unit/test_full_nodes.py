@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from soak.full_node import FullNode
 
-from hpcdist.collectives.executor.host.arguments import DONE
+from hpcdist.collectives.run.host.arguments import DONE
 
 KIB = 1024
 long, soak = pytest.mark.long, pytest.mark.soak

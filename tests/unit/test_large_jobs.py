@@ -10,8 +10,8 @@ from soak import large_jobs
 
 from hpcdist.checkpoint.layout import ArraySpec, Piece
 from hpcdist.checkpoint.part import WriterResult, assemble
-from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.tuning.auto import MANY_RANKS, choose_messages
+from hpcdist.collectives.choose.auto import MANY_RANKS, choose_messages
+from hpcdist.collectives.choose.preview import resolve
 from hpcdist.faults.quorum import Quorum
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 

@@ -8,7 +8,7 @@ ROOT = Path(__file__).parents[2]
 def test_only_allowlisted_modules_use_dynamic_imports():
     files = (path for path in (ROOT / "hpcdist").rglob("*.py") if "import_module(" in path.read_text())
     lazy = {
-        "collectives/nccl.py",
+        "collectives/run/library/nccl.py",
         "__init__.py",
         "_version.py",
         "util/lazy.py",

@@ -51,7 +51,7 @@ NEED_MPI = (
     "tools.bench.simulator.ranks",
     "tools.bench.simulator.simgrid_flows",  # it needs SimGrid
     "tools.bench.training.ranks",
-    "collectives.device_calls",
+    "collectives.call.device_calls",
     "checkpoint",
     "collectives",
     "controller.fan_out",
@@ -72,12 +72,12 @@ NEED_MPI = (
     "tools.doctor",
     "train.pytorch",  # it needs torch
     "dropin",
-    "collectives.executor.gpu.one_kernel",
-    "collectives.executor.gpu.compiled",
-    "collectives.executor.gpu.reference",
-    "collectives.executor.gpu.device_run",
-    "collectives.executor.progress_thread",
-    "collectives.executor.host",
+    "collectives.run.gpu.one_kernel",
+    "collectives.run.gpu.compiled",
+    "collectives.run.gpu.reference",
+    "collectives.run.gpu.device_run",
+    "collectives.run.progress_thread",
+    "collectives.run.host",
     "explicit",
     "faults.injection.job",
     "faults.replication.as_ranks",
@@ -224,7 +224,7 @@ def test_importing_hpcdist_does_not_import_mpi():
 def test_importing_hpcdist_does_not_import_numba():
     assert (
         python_output(
-            "import sys, hpcdist.cli.main, hpcdist.collectives.executor.bind; print('numba' in sys.modules)"
+            "import sys, hpcdist.cli.main, hpcdist.collectives.run.bind; print('numba' in sys.modules)"
         ).strip()
         == "False"
     )

@@ -11,7 +11,7 @@ from torch import Tensor
 from hpcdist.adapters.backend.link import Link
 from hpcdist.adapters.backend.tensors import has_read_only_pages, numpy_dtype, readable, view, writable, write
 from hpcdist.algorithms import REPRODUCIBLE, is_reproducible
-from hpcdist.collectives.arguments import Arguments
+from hpcdist.collectives.agree.arguments import Arguments
 
 Counts = Sequence[int] | None
 

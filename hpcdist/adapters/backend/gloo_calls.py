@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from hpcdist.adapters.backend.gloo import Gloo
 from hpcdist.algorithms import is_reproducible
-from hpcdist.collectives.arguments import Arguments
-from hpcdist.collectives.executor.averaged import reduce_canonically
-from hpcdist.collectives.programs import identity_of
-from hpcdist.collectives.signature import REDUCING, Signature, compare
+from hpcdist.collectives.agree.arguments import Arguments
+from hpcdist.collectives.agree.signature import REDUCING, Signature, compare
+from hpcdist.collectives.run.averaged import reduce_canonically
+from hpcdist.collectives.run.host.programs import identity_of
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import raise_together
 from hpcdist.schedule.layout import near_equal

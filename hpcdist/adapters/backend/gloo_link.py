@@ -27,8 +27,8 @@ from hpcdist.adapters.backend.lifeline import Lifeline
 from hpcdist.adapters.backend.link import POLL_NS, Owner, Repeatable
 from hpcdist.adapters.backend.meeting import meet
 from hpcdist.adapters.backend.waiting import BACKGROUND, FOREGROUND, diagnosis, timed_out
-from hpcdist.collectives.arguments import Arguments
-from hpcdist.collectives.blocking import BlockingCalls
+from hpcdist.collectives.agree.arguments import Arguments
+from hpcdist.collectives.call.blocking import BlockingCalls
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.transport.members import NodeMembers

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import torch
 
-from hpcdist.collectives.arguments import Arguments
+from hpcdist.collectives.agree.arguments import Arguments
 
 POLL_NS = 100_000_000  # how long compiled code waits without the GIL before `Owner.rest` checks the timeout
 ANY_RANK = -1

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from hpcdist.adapters.backend.tensors import check_supported, has_read_only_pages, readable, view, write
 from hpcdist.adapters.backend.waiting import FOREGROUND, Wait
 from hpcdist.adapters.backend.work import Work, recorded_as_wait
-from hpcdist.collectives.executor.progress_thread import PROGRESS, PendingRun
+from hpcdist.collectives.run.progress_thread import PROGRESS, PendingRun
 from hpcdist.mpi.large_messages import LARGEST_COUNT, as_bytes
 from hpcdist.util import watchdog
 

@@ -29,9 +29,9 @@ from hpcdist.adapters.backend.link import ANY_RANK, POLL_NS, Owner, Repeatable
 from hpcdist.adapters.backend.messages import Message, Messages
 from hpcdist.adapters.backend.tensors import BYTE, numpy_dtype, view
 from hpcdist.adapters.backend.waiting import BACKGROUND, BACKGROUND_BETWEEN_NODES, FOREGROUND, LONGEST_NAP, Wait
-from hpcdist.collectives.arguments import Arguments
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.call_info import Table
+from hpcdist.collectives.agree.arguments import Arguments
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.choose.auto import Table
 from hpcdist.device.cuda_tensors import on_torch_stream
 from hpcdist.mpi.collective_errors import format_ranks
 from hpcdist.transport.mpi import transport_of

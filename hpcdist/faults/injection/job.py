@@ -15,8 +15,8 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.host.bound import HostRun
-from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.plan.plan import Plan
+from hpcdist.collectives.run.host.bound import HostRun
 from hpcdist.faults.injection.injector import SIGNALS
 from hpcdist.faults.resilient import Resilient
 from hpcdist.faults.retry import FaultTolerantGroup, ResilientPlan

@@ -9,9 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs import codec_of
-from hpcdist.collectives.executor.averaged import Averaged, accumulator_format
-from hpcdist.collectives.executor.bind import BoundProgram
-from hpcdist.collectives.executor.lifecycle import IDLE, Bound
+from hpcdist.collectives.agree.signature import accumulator_format
+from hpcdist.collectives.run.averaged import Averaged
+from hpcdist.collectives.run.bind import BoundProgram
+from hpcdist.collectives.run.lifecycle import IDLE, Bound
 from hpcdist.device.buffers import flat_bytes
 from hpcdist.faults.replication.replica import Bytes, Replica
 from hpcdist.schedule.chunk_map import ChunkMap

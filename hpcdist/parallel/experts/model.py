@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.device.paths import AUTO
 from hpcdist.device.transfers import like, on_host
 from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, SavedActivations, Shape, product

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.parallel.pipeline.order import Order

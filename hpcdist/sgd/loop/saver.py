@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from mpi4py import MPI
 
 from hpcdist.checkpoint.frequency import Frequency
-from hpcdist.collectives.stop_signal import StopSignal
+from hpcdist.collectives.call.stop_signal import StopSignal
 from hpcdist.errors import STOPPED, ArgumentError, StorageError
 from hpcdist.launch.restarts.reports import AGENT, report_step
 from hpcdist.mpi.world import abort_job

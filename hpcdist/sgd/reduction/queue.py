@@ -15,7 +15,7 @@ from threading import Lock
 from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from hpcdist.collectives.executor.progress_thread import (
+from hpcdist.collectives.run.progress_thread import (
     AUTO,
     CALLS,
     PROGRESS,
@@ -30,7 +30,7 @@ from hpcdist.util.backoff import Backoff, Pace
 from hpcdist.util.recorder import RECORDER, Kind
 
 if TYPE_CHECKING:
-    from hpcdist.collectives.plan import Plan
+    from hpcdist.collectives.plan.plan import Plan
 
 Watch = Callable[["Plan", bool], object]  # called with a plan and True on completion, or False at its start
 FIRST_WINDOW = 2  # transfers

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcdist.collectives.tuning.table import Bracket
+from hpcdist.collectives.choose.table import Bracket
 from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path
 from hpcdist.util.text_files import parse_json, read_text
 

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcdist.collectives.tuning.table import Bracket
+from hpcdist.collectives.choose.table import Bracket
 from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path, spans
 
 ALLREDUCE = 2

@@ -10,7 +10,7 @@ from statistics import geometric_mean
 
 from msgspec.structs import replace
 
-from hpcdist.collectives.tuning.table import Bracket
+from hpcdist.collectives.choose.table import Bracket
 from hpcdist.sweep import tune
 from hpcdist.sweep.record import FIXED, LIBRARY, Record, grouped
 from hpcdist.util.sizes import format_bytes

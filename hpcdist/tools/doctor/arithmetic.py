@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.collectives.executor.host.arguments import Elements, Layout, RunArguments, TypedProgram
+from hpcdist.collectives.run.host.arguments import Elements, Layout, RunArguments, TypedProgram
 from hpcdist.device.buffers import address_of
 from hpcdist.kernels.exact_sum import accumulate, rounded
 from hpcdist.kernels.extension import ENGINE, LOOPS, REINSTALL, load

@@ -9,7 +9,7 @@ from hpcdist.algorithms import layered
 from hpcdist.device.paths import AUTO, PEER
 
 if TYPE_CHECKING:
-    from hpcdist.collectives.plan import Plan
+    from hpcdist.collectives.plan.plan import Plan
 
 
 def summary(plan: Plan) -> str:

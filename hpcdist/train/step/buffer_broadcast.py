@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.optim.layers import ALIGNMENT, is_on_gpu, layers_of
 
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.host_arrays import is_on_device
 from hpcdist.device.transfers import on_host

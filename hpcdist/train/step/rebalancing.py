@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.graph.plan import reshard
 from hpcdist.optim.optimizer import Array, Optimizer
 from hpcdist.parallel.experts.model import MixtureOfExperts

@@ -9,7 +9,7 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import DTypeLike
 
-from hpcdist.collectives.call_info import is_shared
+from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
 from hpcdist.models.layers import Arrays, NameCallback

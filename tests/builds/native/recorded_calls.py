@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcdist import algorithms
 from hpcdist.algorithms.table import MULTIPLYING
-from hpcdist.collectives.executor.host.arguments import (
+from hpcdist.collectives.run.host.arguments import (
     DIFFERENT,
     DONE,
     MISMATCH,
@@ -22,7 +22,13 @@ from hpcdist.collectives.executor.host.arguments import (
     RunArguments,
     TypedProgram,
 )
-from hpcdist.collectives.executor.host.interleavings import (
+from hpcdist.collectives.run.host.reference import ReferenceEngine
+from hpcdist.device.buffers import address_of
+from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
+from hpcdist.schedule.layout import near_equal
+from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Action
+from hpcdist.tools.verify.host_programs import (
     BOUNCED,
     MESSAGES,
     SINGLE_COPY,
@@ -30,12 +36,6 @@ from hpcdist.collectives.executor.host.interleavings import (
     nodes_of,
     programs_for,
 )
-from hpcdist.collectives.executor.host.reference import ReferenceEngine
-from hpcdist.device.buffers import address_of
-from hpcdist.kernels.reduce import HOST_DTYPES, LOGICAL, ops_for
-from hpcdist.schedule.layout import near_equal
-from hpcdist.schedule.stages import CheckPattern, Sizes, riding_with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Action
 
 # In the order of the enumerations in reduce.h.
 NUMBER_TYPES = (

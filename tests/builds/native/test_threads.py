@@ -19,9 +19,9 @@ from native_builds import (
 )
 from recorded_calls import ALGORITHMS, REDUCTIONS, RIDING, Drawer, encoded
 
-from hpcdist.collectives.executor.host.arguments import DIFFERENT, DONE
-from hpcdist.collectives.executor.host.interleavings import BOUNCED, MODES
+from hpcdist.collectives.run.host.arguments import DIFFERENT, DONE
 from hpcdist.schedule.unbound import BANKS, Action, Region
+from hpcdist.tools.verify.host_programs import BOUNCED, MODES
 
 # The node of each rank, and the number of calls. Barriers have two levels from 9 ranks, and three from 65.
 JOBS = [

@@ -13,7 +13,7 @@ from torch_gpus import RANK, SIZE, TOTAL, WORLD, expandable_segments, late_strea
 import hpcdist
 from hpcdist.adapters.backend import collectives
 from hpcdist.adapters.compression import CompressionState
-from hpcdist.collectives import nccl
+from hpcdist.collectives.run.library import nccl
 from hpcdist.errors import AgreedError
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import notes

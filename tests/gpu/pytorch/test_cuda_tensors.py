@@ -11,7 +11,7 @@ from support.collective_cases import assert_same_error
 from torch_gpus import RANK, SIZE, TOTAL, expandable_segments, late_stream, peek, torch, values
 
 import hpcdist
-from hpcdist.collectives import nccl
+from hpcdist.collectives.run.library import nccl
 from hpcdist.kernels.reduce import HOST_DTYPES
 
 __all__ = ["automatic_path"]  # fixtures

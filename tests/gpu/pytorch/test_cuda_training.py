@@ -19,7 +19,7 @@ from support.training import close, losses, own_code, train
 from torch_gpus import SIZE, WORLD, slow, torch, values
 
 from hpcdist.checkpoint import committed, inspect
-from hpcdist.collectives import nccl
+from hpcdist.collectives.run.library import nccl
 from hpcdist.errors import AgreedError
 from hpcdist.sgd.reduction.bucket_reducers import BucketReducer
 from hpcdist.train import evaluate

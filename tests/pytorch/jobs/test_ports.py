@@ -86,7 +86,7 @@ def test_under_torchrun_all_ports_of_the_ranks_are_on_loopback(tmp_path):
 
 def test_what_ranks_exchange_over_gloo_arrives_with_its_types():
     from hpcdist.adapters import tagged_json
-    from hpcdist.collectives.signature import Signature
+    from hpcdist.collectives.agree.signature import Signature
     from hpcdist.mpi.collective_errors import Failure
     from hpcdist.util.listener import Contact
 

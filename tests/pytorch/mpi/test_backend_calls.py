@@ -15,8 +15,8 @@ from torch.distributed import ReduceOp
 from torch_models import COMM, LAST, RANK, SIZE
 
 from hpcdist.adapters.backend import messages, mpi_link, waiting
-from hpcdist.collectives.blocking import calls_of
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.mpi import large_messages
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("world")]

@@ -50,7 +50,7 @@ class Program:
         with self.block(self.world, "if __name__ == '__main__':"):
             self.ending = self.end()
         header = HEADER.format(
-            imports="import hpcdist.collectives.calls" * is_own, threshold=self.random.choice([700, 700, 20])
+            imports="import hpcdist.collectives.call.calls" * is_own, threshold=self.random.choice([700, 700, 20])
         )
         functions = (f"\ndef rank_{rank}():\n" + "\n".join(lines) + "\n" for rank, lines in enumerate(self.lines))
         self.source = f"{header}{''.join(functions)}\nglobals()[f'rank_{{world.rank}}']()\n"

@@ -13,11 +13,11 @@ from click.testing import CliRunner
 from hpcdist import algorithms
 from hpcdist.algorithms import custom
 from hpcdist.cli.main import main
-from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.tuning.auto import load_selection
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.auto import load_selection
+from hpcdist.collectives.choose.preview import resolve
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.errors import ArgumentError, ScheduleError
-from hpcdist.simulate.interleavings import check_all_modes
+from hpcdist.tools.verify.interleavings import check_all_modes
 
 HEAD = """import sys
 from hpcdist import Rows, Schedule, Step

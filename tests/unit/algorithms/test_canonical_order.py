@@ -10,12 +10,12 @@ from support.canonical import COLLECTIVES, FLOATS, expected, values
 from hpcdist import Rows, Schedule, Step, algorithms, verify
 from hpcdist.algorithms.reproducible import VARIANTS, build
 from hpcdist.cli.main import main
-from hpcdist.collectives.executor.averaged import reduce_canonically
-from hpcdist.collectives.executor.host.interleavings import check_host_programs
-from hpcdist.collectives.tuning.reproducible import choose
+from hpcdist.collectives.choose.reproducible import choose
+from hpcdist.collectives.run.averaged import reduce_canonically
 from hpcdist.schedule import cost
 from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.schedule.summation_order import has_canonical_order
+from hpcdist.tools.verify.host_programs import check_host_programs
 
 NAMES = [f"reproducible:{variant}" for variant in VARIANTS]
 

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from support.machines import machine, sent_by_nodes
 
-from hpcdist.collectives.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
-from hpcdist.collectives.tuning import levels
+from hpcdist.collectives.choose import levels
 from hpcdist.schedule.hierarchy import RADIX, Hierarchy, groups_of, levels_of
 from hpcdist.schedule.verify import verify
+from hpcdist.tools.verify.host_programs import BOUNCED, MESSAGES, ZERO_COPY, check_program
 
 COLLECTIVES = ("allreduce", "reduce", "bcast", "reduce_scatter", "allgather", "gather", "scatter", "alltoall")
 MIB = 1 << 20

@@ -8,13 +8,13 @@ import pytest
 from hpcdist import algorithms
 from hpcdist.algorithms.racks import uplink_load
 from hpcdist.algorithms.table import FAMILIES
-from hpcdist.collectives.call_info import CallInfo
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.executor.host.interleavings import BOUNCED, MESSAGES, ZERO_COPY, check_program
-from hpcdist.collectives.programs import chosen_schedule
-from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.agree.call_info import CallInfo
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.choose.decide import decide
+from hpcdist.collectives.choose.decision import chosen_schedule
 from hpcdist.schedule import cost
 from hpcdist.schedule.verify import check_rank_views, verify
+from hpcdist.tools.verify.host_programs import BOUNCED, MESSAGES, ZERO_COPY, check_program
 from hpcdist.util.host.placement import numbered
 
 MIB = 1 << 20

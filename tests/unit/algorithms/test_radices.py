@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from hpcdist import algorithms
-from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.tuning import radix
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose import radix
+from hpcdist.collectives.choose.preview import resolve
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.schedule import cost
 from hpcdist.schedule.unbound import INBOXES, MAILBOXES
 from hpcdist.schedule.verify import check_rank_views, verify

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 from default_selection import no_environment
 
 from hpcdist.cli.main import main
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.auto import ENVIRONMENT
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.schedule import cost
 
 __all__ = ["no_environment"]  # fixtures

@@ -3,11 +3,11 @@
 import pytest
 
 from hpcdist.algorithms import MULTI_NIC
-from hpcdist.collectives.call_info import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, CallInfo
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.programs import chosen_schedule
-from hpcdist.collectives.signature import Signature
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.agree.call_info import NO_FLAGS, NO_NEIGHBORS, OTHER_NODES, CallInfo
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.choose.decide import decide
+from hpcdist.collectives.choose.decision import chosen_schedule
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.device import paths
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.chunk_map import ChunkMap

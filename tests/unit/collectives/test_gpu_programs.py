@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 
 from hpcdist import verify
-from hpcdist.collectives import device_plans
-from hpcdist.collectives.call_info import CallInfo
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.plan_executor import SetUp
-from hpcdist.collectives.programs import chosen_schedule
-from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.agree.call_info import CallInfo
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.choose.decide import decide
+from hpcdist.collectives.choose.decision import chosen_schedule
+from hpcdist.collectives.run.gpu import plans as device_plans
+from hpcdist.collectives.run.plan_executor import SetUp
 from hpcdist.device import paths
 from hpcdist.schedule.program import Memory, OpKind
-from hpcdist.simulate.interleavings import run_interleaved
+from hpcdist.tools.verify.interleavings import run_interleaved
 
 CALLS = ["allreduce", "reduce_scatter", "allgather"]
 

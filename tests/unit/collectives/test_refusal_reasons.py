@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcdist.collectives.call_info import NO_NEIGHBORS, CallInfo
-from hpcdist.collectives.decide import decide
-from hpcdist.collectives.signature import MOST_INT32, Signature, plan_problems, problem_of_options
-from hpcdist.collectives.situation import why_unsupported_by_mpi
-from hpcdist.collectives.table_checks import log_unfit
-from hpcdist.collectives.tuning.auto import MANY_RANKS
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.agree.call_info import NO_NEIGHBORS, CallInfo
+from hpcdist.collectives.agree.signature import MOST_INT32, Signature, plan_problems, problem_of_options
+from hpcdist.collectives.choose.auto import MANY_RANKS
+from hpcdist.collectives.choose.decide import decide
+from hpcdist.collectives.choose.situation import why_unsupported_by_mpi
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.table_checks import log_unfit
 
 
 def members(size, rank=0):

@@ -7,9 +7,9 @@ from mpi4py import MPI
 from support.pages import ROOT
 
 from hpcdist import algorithms
-from hpcdist.collectives.call_info import CallInfo
-from hpcdist.collectives.decide import LARGEST_MESSAGE, SEGMENTS, _segments
-from hpcdist.collectives.signature import Signature
+from hpcdist.collectives.agree.call_info import CallInfo
+from hpcdist.collectives.agree.signature import Signature
+from hpcdist.collectives.choose.decide import LARGEST_MESSAGE, SEGMENTS, _segments
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
 from hpcdist.schedule.segments import MAX_EAGER_BUFFER
 from hpcdist.schedule.stages import Sizes, lower_unbound

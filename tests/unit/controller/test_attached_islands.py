@@ -13,7 +13,7 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist import HostError, controller
-from hpcdist.collectives.executor import lifecycle
+from hpcdist.collectives.run import lifecycle
 from hpcdist.controller import start
 from hpcdist.controller.attach import DRAIN, reach
 from hpcdist.errors import ArgumentError

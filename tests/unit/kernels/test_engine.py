@@ -10,14 +10,14 @@ import pytest
 from support.one_process import OneNode, aligned
 
 from hpcdist import algorithms
-from hpcdist.collectives.executor.host import arguments as host_arguments
-from hpcdist.collectives.executor.host.arguments import DIFFERENT, DONE, REFUSED, Elements, RunArguments, TypedProgram
-from hpcdist.collectives.executor.host.interleavings import nodes_of
+from hpcdist.collectives.run.host import arguments as host_arguments
+from hpcdist.collectives.run.host.arguments import DIFFERENT, DONE, REFUSED, Elements, RunArguments, TypedProgram
 from hpcdist.kernels.reduce import HALF_FLOATS, HOST_DTYPES, LOGICAL, ops_for
 from hpcdist.schedule import unbound
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.stages import Sizes, lower_unbound
 from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage, UnboundProgram
+from hpcdist.tools.verify.host_programs import nodes_of
 
 pytestmark = pytest.mark.compiled
 

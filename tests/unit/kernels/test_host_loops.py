@@ -5,7 +5,8 @@ import numpy as np
 import pytest
 
 from hpcdist.codecs import codec_of
-from hpcdist.collectives.executor.averaged import accumulator_format, host_conversions
+from hpcdist.collectives.agree.signature import accumulator_format
+from hpcdist.collectives.run.averaged import host_conversions
 from hpcdist.kernels import host_loops
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows
 

@@ -15,9 +15,9 @@ from hpcdist.schedule.lower import lower
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import HERE, OpKind
 from hpcdist.schedule.reach import reach
-from hpcdist.simulate import interleavings
-from hpcdist.simulate.interleavings import accesses, meet
-from hpcdist.simulate.interleavings import check_interleaving as play
+from hpcdist.tools.verify import interleavings
+from hpcdist.tools.verify.interleavings import accesses, meet
+from hpcdist.tools.verify.interleavings import check_interleaving as play
 
 DRIVERS = ["any", "in_order"]
 STAGED = pytest.mark.parametrize("staged", [False, True], ids=["", "staged"])

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from sweep_records import pair, record
 
 from hpcdist.cli.main import main
-from hpcdist.collectives.tuning.table import Bracket
+from hpcdist.collectives.choose.table import Bracket
 from hpcdist.sweep.export import mpich_json, openmpi, ucc
 from hpcdist.sweep.export.table import summary, table
 from hpcdist.sweep.record import Report, write_json

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from sweep_records import pair, record
 
 from hpcdist.cli.main import main
-from hpcdist.collectives.preview import resolve
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose.preview import resolve
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import Report, write_json
 

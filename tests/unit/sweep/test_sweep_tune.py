@@ -3,7 +3,7 @@
 import pytest
 from sweep_records import pair, record
 
-from hpcdist.collectives.tuning.table import Bracket
+from hpcdist.collectives.choose.table import Bracket
 from hpcdist.sweep import tune
 
 

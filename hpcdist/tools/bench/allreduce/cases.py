@@ -18,9 +18,9 @@ import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
-from hpcdist.collectives import calls
-from hpcdist.collectives.plan import Plan
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.choose.table import Selection
+from hpcdist.collectives.plan.plan import Plan
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.mpi.collective_errors import on_all

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcdist.collectives import calls
+from hpcdist.collectives.call import calls
 from hpcdist.tools.bench.allreduce.task import LIBRARY, PLAN
 from hpcdist.tools.bench.standalone.harness import Case, InputData
 

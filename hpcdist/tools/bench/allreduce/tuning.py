@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from hpcdist.collectives.tuning.table import Selection
+from hpcdist.collectives.choose.table import Selection
 from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import Record, grouped
 from hpcdist.sweep.tune import MARGIN, Case, times_of

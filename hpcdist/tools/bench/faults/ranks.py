@@ -11,9 +11,9 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 import hpcdist
-from hpcdist.collectives.calls import plan_bucket
-from hpcdist.collectives.executor.host.arguments import PENDING
-from hpcdist.collectives.executor.host.bound import HostRun
+from hpcdist.collectives.call.calls import plan_bucket
+from hpcdist.collectives.run.host.arguments import PENDING
+from hpcdist.collectives.run.host.bound import HostRun
 from hpcdist.tools.bench.faults.report import EVEN, RING, SEEN, SHADOW, SLOW, SPARING, WITH, WITHOUT, FaultResult, Part
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector

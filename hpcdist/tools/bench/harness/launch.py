@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from hpcdist.collectives.tuning.auto import ENVIRONMENT
+from hpcdist.collectives.choose.auto import ENVIRONMENT
 from hpcdist.tools.bench.harness.peers import GLOO, INTEL, MPICH, Peer
 from hpcdist.tools.bench.harness.processes import Process, call, temporary_folder
 from hpcdist.tools.cluster import hosts

@@ -17,10 +17,10 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from hpcdist.collectives import calls
-from hpcdist.collectives.executor.progress_thread import CALLS, THREAD
-from hpcdist.collectives.library import needs_send_buffer
-from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.call import calls
+from hpcdist.collectives.plan.plan import Plan
+from hpcdist.collectives.run.library.host import needs_send_buffer
+from hpcdist.collectives.run.progress_thread import CALLS, THREAD
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tools.bench.harness.sampling import rounds, timed, together

@@ -12,8 +12,8 @@ from mpi4py import MPI
 from threadpoolctl import threadpool_limits
 
 from hpcdist.algorithms import REPRODUCIBLE
-from hpcdist.collectives.calls import allreduce
-from hpcdist.collectives.global_sum import global_sum
+from hpcdist.collectives.call.calls import allreduce
+from hpcdist.collectives.call.global_sum import global_sum
 from hpcdist.tools.bench.harness import rank_results
 from hpcdist.tools.bench.harness.rank_results import ResultCollector
 from hpcdist.tools.bench.harness.sampling import rounds, together, until

@@ -14,7 +14,7 @@ import numpy as np
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives.plan import Plan
+from hpcdist.collectives.plan.plan import Plan
 from hpcdist.mpi.world import sleeping_barrier
 from hpcdist.schedule.cost import Model
 from hpcdist.simulate.network import Network

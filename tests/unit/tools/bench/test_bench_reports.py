@@ -6,7 +6,7 @@ import pytest
 from allreduce_rows import CLUSTER, lines_with, of, report, row, timed
 from sweep_records import record as swept
 
-from hpcdist.collectives.tuning.table import Bracket, Rule, Selection
+from hpcdist.collectives.choose.table import Bracket, Rule, Selection
 from hpcdist.tools.bench.allreduce import (
     figure,
     table,

@@ -1,0 +1,1 @@
+"""Plans: collectives whose ranks have agreed and chosen once, and which are bound to their arrays."""
