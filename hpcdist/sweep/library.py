@@ -29,11 +29,16 @@ from functools import partial
 import numpy as np
 from mpi4py import MPI
 
+from hpcdist.collectives.agree.arguments import Arguments, validated
+from hpcdist.collectives.call.blocking import calls_of
+from hpcdist.collectives.run.library.host import LibraryCall
 from hpcdist.mpi.collective_errors import agree
 from hpcdist.mpi.cvars import Control, setting
 from hpcdist.sweep.record import FIXED
+from hpcdist.sweep.timing import sample
 
 AUTO = "auto"
+CHECK_SAMPLES, CHECK_ITERATIONS = 7, 10  # for timing the same-call check
 HIGHEST = 100  # Open MPI's maximum component priority
 SEGMENT = 1 << 20  # bytes; the segment size that Open MPI's default rules use for the segmented ring
 
@@ -196,3 +201,19 @@ def _result(forced: ForcedAlgorithm) -> bytes:
     with forced.chosen():
         comm.Allreduce(MPI.IN_PLACE, numbers)
     return numbers.tobytes()
+
+
+def check_seconds(comm: MPI.Intracomm) -> float:
+    """Return the time that a blocking call needs before it can call the MPI library. Collective.
+
+    That is the validation of its arguments, and the check that all ranks make the same call.
+    """
+    blocking, given = calls_of(comm), Arguments("allreduce", np.zeros(1), None)
+
+    def check() -> None:
+        LibraryCall(comm, validated(given, blocking.transport))
+        blocking.same_call(0)
+
+    times = np.array([sample(comm, check, CHECK_ITERATIONS, warm=True) for _ in range(CHECK_SAMPLES)])
+    comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
+    return float(np.median(times))

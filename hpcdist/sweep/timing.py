@@ -1,4 +1,4 @@
-"""Take timing samples of a collective call, and divide a time budget among them.
+"""The timer of sweeps and benchmarks: take samples of a collective call, and divide a time budget among them.
 
 A sample starts with a barrier. It is a batch of back-to-back operations ("pipelined", as in nccl-tests) or a single
 operation ("barrier", as in the OSU benchmarks). Its value is the time per operation on the slowest rank.
@@ -9,22 +9,24 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from time import perf_counter
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
-from mpi4py import MPI
+from numpy.typing import NDArray
 
-from hpcdist.collectives.agree.arguments import Arguments, validated
-from hpcdist.collectives.call.blocking import calls_of
-from hpcdist.collectives.run.library.host import LibraryCall
 from hpcdist.schedule.cost import Model
+from hpcdist.util.sampling import order
+
+T = TypeVar("T")
 
 LEAST_SAMPLES = 3
 LONG_CALL = 0.1  # seconds; cold caches add too little to a longer call to be worth an untimed one
-CHECK_SAMPLES, CHECK_ITERATIONS = 7, 10  # for timing the same-call check
+SAMPLE_SECONDS = 0.02  # that `paired` fills with a short call
+MOST_REPEATS = 10_000
 MESSAGES = 2  # a link's burst allowance stops refilling once a transfer takes longer than this many latencies
 BURSTS = 8  # minimum sample length in burst sizes; at most one of them can be saved up before the sample starts
 
@@ -74,8 +76,18 @@ class SamplingBudget:
         return replace(self, least=BURSTS * model.burst * model.beta * beyond)
 
 
+class Ranks(Protocol):
+    """The methods of a communicator that the timer needs."""
+
+    def Barrier(self) -> None:
+        """Wait for all ranks."""
+
+    def allgather(self, value: Any, /) -> list[Any]:
+        """Return each rank's value."""
+
+
 def sample(
-    comm: MPI.Intracomm,
+    comm: Ranks,
     call: Callable[[], object],
     iterations: int,
     finish: Callable[[], object] | None = None,
@@ -96,20 +108,60 @@ def sample(
     return (perf_counter() - start) / iterations
 
 
-def check_seconds(comm: MPI.Intracomm) -> float:
-    """Return the time that a blocking call needs before it can call the MPI library. Collective.
+def paired(
+    comm: Ranks,
+    cases: Mapping[str, Callable[[], object]],
+    rounds: int,
+    seconds: float = math.inf,
+    fill: float = SAMPLE_SECONDS,
+    before: Callable[[str], object] | None = None,
+    finish: Callable[[], object] | None = None,
+) -> dict[str, NDArray[np.float64]]:
+    """Return each case's seconds per call on the slowest rank, for each round. The cases alternate. Collective.
 
-    That is the validation of its arguments, and the check that all ranks make the same call.
+    Args:
+        comm: The ranks.
+        cases: The calls, by name.
+        rounds: The number of samples of each case.
+        seconds: After this time, no further round begins once there are `LEAST_SAMPLES`.
+        fill: The seconds that a sample fills by repeating a short call. With 0, a sample is one call, and there is no
+            untimed one.
+        before: Is called with a case's name before each of its samples, and is not timed.
+        finish: Ends each sample, such as a wait for the GPU.
     """
-    blocking, given = calls_of(comm), Arguments("allreduce", np.zeros(1), None)
 
-    def check() -> None:
-        LibraryCall(comm, validated(given, blocking.transport))
-        blocking.same_call(0)
+    def slowest(name: str, repeats: int, warm: bool = False) -> float:
+        if before:
+            before(name)
+        with collector_paused():
+            own = sample(comm, cases[name], repeats, finish, warm)
+        return float(max(comm.allgather(own)))
 
-    times = np.array([sample(comm, check, CHECK_ITERATIONS, warm=True) for _ in range(CHECK_SAMPLES)])
-    comm.Allreduce(MPI.IN_PLACE, times, MPI.MAX)
-    return float(np.median(times))
+    repeats = dict.fromkeys(cases, 1)
+    for name in cases if fill else ():
+        for _ in range(2):  # a single call mostly measures the barrier's skew
+            repeats[name] = max(1, min(MOST_REPEATS, int(fill / slowest(name, repeats[name], warm=True))))
+            if repeats[name] == 1:
+                break
+    times: dict[str, list[float]] = {name: [] for name in cases}
+    end = perf_counter() + seconds
+    for number in range(rounds):
+        if number >= LEAST_SAMPLES and any(comm.allgather(perf_counter() > end)):
+            break
+        for name in order([*cases], number):
+            times[name].append(slowest(name, repeats[name]))
+    return {name: np.array(each) for name, each in times.items()}
+
+
+def whole_jobs(jobs: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[tuple[float, T]]]:
+    """Return the seconds and the result of each of `jobs` for each round. They alternate as in `paired`."""
+    results: dict[str, list[tuple[float, T]]] = {name: [] for name in jobs}
+    for number in range(rounds):
+        for name in order([*jobs], number):
+            start = perf_counter()
+            result = jobs[name]()
+            results[name].append((perf_counter() - start, result))
+    return results
 
 
 @contextmanager

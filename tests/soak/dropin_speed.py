@@ -18,7 +18,7 @@ from time import perf_counter
 import click
 
 from hpcdist.tools.bench.harness.checkout import code_version
-from hpcdist.tools.bench.harness.page import rows
+from hpcdist.tools.bench.harness.report import rows
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail
 from hpcdist.util.sampling import now
 from soak.dropin_programs import heat_kmeans, pylops_cgls, pysdc_allen_cahn

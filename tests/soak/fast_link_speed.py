@@ -16,7 +16,7 @@ from mpi4py import MPI
 import hpcdist
 from hpcdist import explicit
 from hpcdist.tools.bench.allreduce.c_loop import allreduce_loop
-from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.util.sampling import Spread, digits, order
 from soak import reports
 

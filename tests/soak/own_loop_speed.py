@@ -20,7 +20,7 @@ from support.pages import ROOT
 
 import hpcdist
 from hpcdist import explicit
-from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.train.output import log
 from hpcdist.train.run import train
 from hpcdist.util.sampling import Spread, digits

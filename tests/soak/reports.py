@@ -3,7 +3,7 @@
 import os
 
 from hpcdist.tools.bench.harness.checkout import code_version
-from hpcdist.tools.bench.harness.page import rows
+from hpcdist.tools.bench.harness.report import rows
 from hpcdist.util.sampling import now
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 import hpcdist
-from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.util.recorder import RECORDER
 from hpcdist.util.sampling import Spread, order
 from soak import reports

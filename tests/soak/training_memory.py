@@ -11,7 +11,7 @@ import click
 import psutil
 
 import hpcdist
-from hpcdist.tools.bench.harness.page import ratio
+from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, output_tail
 from hpcdist.util.sampling import Spread, order
 from soak import reports

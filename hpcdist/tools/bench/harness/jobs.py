@@ -1,165 +1,135 @@
-"""Run benchmark modules as MPI jobs and add their results to a report, even if a job fails or is interrupted."""
+"""Run a benchmark's function on the ranks of a job, and pass the rows that it yields to the report."""
 
 from __future__ import annotations
 
-import math
+import json
 import os
-import runpy
+import pickle
 import sys
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from time import monotonic
+from time import sleep
 from typing import Any
 
-import click
-
-from hpcdist.tools.bench.harness import options
-from hpcdist.tools.bench.harness.draft import Draft, ReportKind
-from hpcdist.tools.bench.harness.launch import Hosts, LocalMachine, Place, place_of, under_torchrun
-from hpcdist.tools.bench.harness.peers import Peer, require_gloo
-from hpcdist.tools.bench.harness.processes import call, temporary_folder
-from hpcdist.tools.bench.harness.saved import ReportPart, builtins
+from hpcdist.tools.bench.harness.launch import LocalMachine, cluster, place_of
+from hpcdist.tools.bench.harness.peers import Peer
+from hpcdist.tools.bench.harness.processes import (
+    POLL_SECONDS,
+    Process,
+    ProcessError,
+    output_tail,
+    temporary_folder,
+    terminate,
+)
+from hpcdist.tools.bench.harness.report import ABOUT, Report, Row
 from hpcdist.tools.cluster import plan
-from hpcdist.util import typed_json
 from hpcdist.util.launcher_variables import started
 from hpcdist.util.parameters import reported
+from hpcdist.util.sizes import plural
 
-CURRENT_ENVIRONMENT = Peer("this environment", Path(sys.executable), "")
+# A module's function of the communicator, or a `partial` of one. All ranks run it, and rank 0's rows count.
+Measure = Callable[[Any], Iterable[Row]]
+Launch = Callable[[Peer, int, Sequence[str]], list[Process]]  # such as `Place.ranks`
+
+THIS_PYTHON = Peer("this environment", Path(sys.executable), "")
 
 
-def run_jobs(
-    draft: Draft,
-    module: str,
-    asked: Mapping[str, Any],
-    ranks: Iterable[int],
-    hosts: Iterable[int] = (),
-    rate: int = 0,
-    name: str = "",
-    scratch: Path | None = None,
-    peer: Peer = CURRENT_ENVIRONMENT,
-    torchrun: bool = False,
-    pinned: bool = False,
-    **network: Any,
+def measure_on(
+    report: Report, measure: Measure, ranks: Iterable[int], hosts: Iterable[int] = (), rate: int = 0, **network: Any
 ) -> None:
-    """Run a benchmark module as MPI jobs: once per rank count on this machine, and once per virtual host count.
+    """Add a section for each number of local `ranks` and of virtual `hosts`, whose links have `rate` bit/s.
 
-    The results of each job become one part (a named section) of the report.
-
-    If this process is already one of several ranks under `srun` or `mpirun`, run a single job on those ranks instead.
-
-    Args:
-        draft: Report that receives the results.
-        module: Name of the module that each rank runs; see `rank_results.main`.
-        asked: Options passed to the module.
-        ranks: Rank counts to run on this machine. Zeros are skipped.
-        hosts: Virtual host counts to run on, with one rank per host. Zeros are skipped.
-        rate: Link rate of the virtual hosts in bit/s.
-        name: Name of the virtual cluster.
-        scratch: Directory for the jobs' files. Default: the system's temporary directory.
-        peer: Environment whose Python interpreter runs the ranks that this function launches.
-        torchrun: Whether torchrun starts the ranks, and not an MPI launcher.
-        pinned: Whether each rank on a virtual host gets its own CPU, if there are enough.
-        network: Further keyword arguments for `plan.network`.
+    Under `srun` or `mpirun`, measure on the ranks that they have started instead, and exit.
     """
     launcher = started(os.environ)
     if launcher and launcher.processes > 1:
-        if not torchrun:
-            part = draft.start(f"{launcher.processes} ranks of {launcher.launcher}")
-            _job(draft, part, module, asked, scratch, partial(_run_in_process, module))
+        _measure_on_world(report, measure, f"{launcher.processes} ranks of {launcher.launcher}")
         return
-
-    def launch(part: ReportPart, count: int, place: Place) -> None:
-        if isinstance(place, Hosts):
-            place.pins_ranks = pinned
-        _job(draft, part, module, asked, scratch, partial(_launch_ranks, place, peer, count, torchrun, module))
-
-    suffix = ", torchrun" * torchrun
     for count in filter(None, ranks):
-        launch(draft.start(f"{count} rank{'s' if count > 1 else ''}{suffix}"), count, LocalMachine())
+        report.add(plural(count, "rank"), rows_of(measure, count))
     for count in filter(None, hosts):
-        laid_out = reported(ValueError)(plan.network)(count, rate, **network)
-        part = draft.start(f"{count} hosts, {place_of(laid_out)}{suffix}")
-        draft.on_hosts(part, laid_out, name, partial(launch, part, count))
+        links = reported(ValueError)(plan.network)(count, rate, **network)
+        report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links))
 
 
-def run_jobs_with_torch(
-    module: str,
-    draft: Draft,
-    torch: Path | None,
-    ranks: tuple[int, ...],
-    hosts: tuple[int, ...],
-    rate: int,
-    name: str,
-    **asked: Any,
-) -> None:
-    """Run `module` once per count in `ranks` and in `hosts`, with the PyTorch interpreter `torch` if one is given."""
-    peer = require_gloo(torch) if torch else CURRENT_ENVIRONMENT
-    run_jobs(draft, module, asked, ranks, hosts, rate, name, peer=peer)
+def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
+    from hpcdist.mpi.world import run_on_world
+
+    def work(comm: Any) -> int:
+        if comm.rank == 0:
+            report.add(name, _described(measure, comm))
+        else:
+            for _ in _described(measure, comm):
+                pass
+        return int(comm.rank == 0 and report.has_failed)
+
+    run_on_world(work)
 
 
-def job_subcommand(kind: ReportKind, module: str, description: str, *given: Callable) -> click.Command:
-    """Build an `hpcdist bench` subcommand that runs `module` as an MPI job for each requested rank or host count.
+def rows_on_hosts(measure: Measure, links: plan.Network) -> Iterator[Row]:
+    """Yield the rows of a job with one rank on each host of a temporary virtual cluster."""
+    with cluster(f"bench{os.getpid()}", links) as place:
+        yield from rows_of(measure, len(links.hosts), place.ranks)
 
-    `kind` is the type of report to write, `description` the help text, and `given` the subcommand's own click options.
+
+def rows_of(
+    measure: Measure, ranks: int, launch: Launch | None = None, peer: Peer = THIS_PYTHON, has_mpi: bool = True
+) -> Iterator[Row]:
+    """Start a job in the environment `peer`, by default on this machine, and yield each row as soon as it is measured.
+
+    Without `has_mpi`, `measure` gets None for the communicator, and the variable RANK numbers the ranks.
+
+    Raises:
+        ProcessError: If a rank fails.
     """
-
-    def measure(
-        draft: Draft,
-        ranks: tuple[int, ...],
-        hosts: tuple[int, ...] = (),
-        rate: int = 0,
-        name: str = "",
-        scratch: Path | None = None,
-        **asked: Any,
-    ) -> None:
-        run_jobs(draft, module, asked, ranks, hosts, rate, name, scratch)
-
-    return options.subcommand(kind, kind.name, description, measure, *given)
-
-
-def _job(
-    draft: Draft,
-    part: ReportPart,
-    module: str,
-    asked: Mapping[str, Any],
-    scratch: Path | None,
-    run: Callable[[Path], str],
-) -> None:
-    began = monotonic()
-    with temporary_folder(scratch) as folder:
-        task, out = folder / "task.json", folder / "found.json"
-        given = {**asked, "out": out} | ({"scratch": folder} if scratch else {})
-        task.write_text(typed_json.text(builtins(given)))
-        try:
-            why = run(task)
-        finally:
-            if out.exists():
-                part.take(typed_json.decode(out.read_bytes(), draft.kind.part, module))
-            part.seconds = monotonic() - began
-    if why:
-        draft.miss(part, why)
-    draft.failed |= not part.rows
-    draft.write()
+    with temporary_folder() as folder, ExitStack() as stack:
+        (folder / "task").write_bytes(pickle.dumps((measure, has_mpi)))
+        rows = stack.enter_context((folder / "rows").open("a+"))
+        log = stack.enter_context((folder / "log").open("w"))
+        processes = [
+            each.start(log) for each in (launch or LocalMachine().ranks)(peer, ranks, ["-m", __name__, str(folder)])
+        ]
+        stack.callback(terminate, processes)
+        unread = ""
+        codes: list[int | None] = [None]
+        while None in codes and not any(codes):
+            sleep(POLL_SECONDS)
+            codes = [process.poll() for process in processes]
+            *lines, unread = (unread + rows.read()).split("\n")
+            yield from map(json.loads, lines)
+        if any(codes):
+            output = output_tail((folder / "log").read_text(errors="replace"))
+            raise ProcessError(f"the job exited with {next(filter(None, codes))}: {output}")
 
 
-def _launch_ranks(place: Place, peer: Peer, count: int, torchrun: bool, module: str, task: Path) -> str:
-    """Launch `count` ranks of `module`; return an error message, or "" on success."""
-    click.echo(f"{module}: {count} ranks, {place.name} ...", err=True)
-    launch = partial(under_torchrun, place) if torchrun else place.ranks
-    return call(launch(peer, count, ["-m", module, str(task)]), math.inf)
+def _described(measure: Measure, comm: Any) -> Iterator[Row]:
+    """Yield a description of the machine, and then the rows. Collective."""
+    from hpcdist.mpi import machine
+    from hpcdist.mpi.world import topology_of
+
+    facts = machine.describe(comm, topology_of(comm))
+    packages = [f"{name} {version}" for name, version in facts["versions"].items() if name != "hpcdist"]
+    for text in (f"{facts['cores_per_host']} cores of {facts['cpu']}", facts["mpi"], *packages):
+        yield {ABOUT: text}
+    yield from measure(comm)
 
 
-def _run_in_process(module: str, task: Path) -> str:
-    """Run `module` in this process, as one rank of an already launched job. Only rank 0 returns."""
-    before, sys.argv = sys.argv, [module, str(task)]
-    try:
-        runpy.run_module(module, run_name="__main__")
-    except SystemExit as ended:
-        from mpi4py import MPI  # already initialized by the module
+def _run_rank(folder: Path) -> None:
+    measure, has_mpi = pickle.loads((folder / "task").read_bytes())
 
-        if MPI.COMM_WORLD.rank or ended.code:
-            raise
-    finally:
-        sys.argv = before
-    return ""
+    def write(rows: Iterable[Row], rank: int) -> int:
+        with open(os.devnull if rank else folder / "rows", "a") as file:
+            for row in rows:
+                print(json.dumps(row, default=lambda number: number.item()), file=file, flush=True)
+        return 0
+
+    if has_mpi:
+        from hpcdist.mpi.world import run_on_world
+
+        run_on_world(lambda comm: write(_described(measure, comm), comm.rank))
+    write(measure(None), int(os.environ["RANK"]))
+
+
+if __name__ == "__main__":
+    _run_rank(Path(sys.argv[1]))

@@ -10,17 +10,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Protocol
 
-from hpcdist.collectives.choose.auto import ENVIRONMENT
-from hpcdist.tools.bench.harness.peers import GLOO, INTEL, MPICH, Peer
-from hpcdist.tools.bench.harness.processes import Process, call, temporary_folder
+from hpcdist.tools.bench.harness.peers import INTEL, MPICH, Peer
+from hpcdist.tools.bench.harness.processes import Process, temporary_folder
 from hpcdist.tools.cluster import hosts
 from hpcdist.tools.cluster.plan import Network, format_rate
 from hpcdist.tools.cluster.state import folder
 
 CLI = ("-c", "from hpcdist.cli.main import main; main()")
 HERE = "here"  # the place name of ranks on this machine
-GLOO_PROGRAM = Path(__file__).parents[1] / "standalone" / "gloo.py"
-COMMIT_PROGRAM = Path(__file__).parents[1] / "standalone" / "commit_job.py"
 
 # With more ranks than cores, a rank that waits for a message must yield its core. `hpcdist run` and
 # `hpcdist cluster run` already configure this for Open MPI and MPICH.
@@ -201,21 +198,3 @@ def cluster(name: str, network: Network) -> Iterator[Hosts]:
             yield Hosts(name, network, place_of(network), agent)
     finally:
         hosts.down(name)
-
-
-def start(place: Place, peer: Peer, count: int, task: Path, table: Path | None, seconds: float) -> str:
-    """Run one all-reduce benchmark job to completion; return an error message, or "" on success.
-
-    Args:
-        place: Local machine or virtual cluster to run on.
-        peer: Library to run with.
-        count: Number of ranks.
-        task: JSON file that describes the measurements.
-        table: Selection table for the "auto" algorithm, or None.
-        seconds: Timeout after which the job is killed.
-    """
-    if peer.name == GLOO:
-        return call(place.gloo(peer, count, ["-W", "ignore", str(GLOO_PROGRAM), str(task)]), seconds)
-    variables = {ENVIRONMENT: str(table) if table else ""}
-    program = [str(COMMIT_PROGRAM), str(peer.source)] if peer.source else ["-m", "hpcdist.tools.bench.allreduce.cases"]
-    return call(place.ranks(peer, count, [*program, str(task)]), seconds, variables)

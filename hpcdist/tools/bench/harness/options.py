@@ -1,4 +1,4 @@
-"""Command-line options and the command builder that all benchmark subcommands share."""
+"""Command-line options that several benchmarks share."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ from typing import Any
 
 import click
 
-from hpcdist.tools.bench.harness.draft import ReportKind, open_draft, run_and_report
 from hpcdist.tools.cluster import plan
 from hpcdist.tools.cluster.command import RATE
-from hpcdist.util.parameters import Chosen, Listed, options
+from hpcdist.util.parameters import Chosen, Listed
 from hpcdist.util.sizes import BYTES, parse_bytes
 
 
@@ -38,35 +37,6 @@ def path(flag: str, default: str | None, description: str, **checks: Any) -> Cal
 def only(parts: Collection[str], description: str) -> Callable:
     """Return the `--only` option, which selects some of a benchmark's `parts`. The default is all of them."""
     return click.option("--only", type=Chosen("parts", "part", parts), default=",".join(parts), help=description)
-
-
-def files(kind: ReportKind) -> Callable:
-    """Return the `--out` and `--json` options, which set the output paths of a report."""
-    out = f"Output directory for {kind.name}.json, {kind.name}.md and figures."
-    json = f"Write the JSON results to this file instead of {kind.name}.json in the --out directory."
-    return options(
-        path("--out", f"results/{kind.folder}", out, file_okay=False), path("--json", None, json, dir_okay=False)
-    )
-
-
-def subcommand(
-    kind: ReportKind, name: str, description: str, measure: Callable[..., None], *given: Callable
-) -> click.Command:
-    """Build an `hpcdist bench` subcommand that runs a benchmark and writes a report of type `kind`.
-
-    The subcommand calls `measure` with the report being written and with the option values as keyword arguments.
-    `description` is the help text, and `given` are the subcommand's own click options.
-    """
-
-    def run(out: Path, json: Path | None, **asked: Any) -> None:
-        draft = open_draft(kind, out, json)
-        run_and_report(draft, lambda: measure(draft.asked(asked), **asked))
-
-    description += (
-        "\n\nResults are merged into an existing report: repeating a measurement replaces only its earlier results. "
-        "Ctrl-C keeps the results so far. The exit status is 1 if a result is incorrect or a job failed."
-    )
-    return click.command(name, help=description)(options(*given, files(kind))(run))
 
 
 def float32s(text: str) -> int:
@@ -152,13 +122,6 @@ def scratch() -> Callable:
 
 DATA = click.option("--data", default="teacher", help="Data set name or file, as for hpcdist train.")
 TORCH = path("--torch", ".venv-torch/bin/python", "Path of a Python interpreter that has PyTorch installed.")
-RACKS = options(
-    integer("--racks", 1, "Number of racks to distribute the virtual hosts over."),
-    click.option(
-        "--rack-rate", type=RATE, help="Uplink rate of each rack, e.g. 100mbit. Required if --racks is above 1."
-    ),
-)
-NAME = click.option("--name", default="bench", help="Name of the temporary virtual cluster that the benchmark creates.")
 
 
 def rates(default: str) -> Callable:

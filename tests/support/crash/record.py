@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+from hpcdist.tools.bench.crash.job import LAUNCHER, VICTIMS
 from msgspec import field
 
 from hpcdist.checkpoint.layout import MANIFEST, STATE
-from hpcdist.tools.bench.crash.job import LAUNCHER, VICTIMS
 from hpcdist.tools.bench.harness import page, saved
 
 IDLE = "nothing being written"

@@ -13,8 +13,6 @@ from time import monotonic
 from typing import TypeVar
 
 import psutil
-
-from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
 from hpcdist.tools.bench.crash import job
 from hpcdist.tools.bench.crash.job import (
     EVERY,
@@ -28,6 +26,8 @@ from hpcdist.tools.bench.crash.job import (
     resumed_from,
 )
 from hpcdist.tools.bench.crash.record import DRAFTS, CrashSection, Trial, leftovers, stage
+
+from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
 
 T = TypeVar("T")
 

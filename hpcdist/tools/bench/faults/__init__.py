@@ -1,1 +1,0 @@
-"""Fault-tolerance benchmarks: recovery of all-reduces and training runs from rank and host failures."""

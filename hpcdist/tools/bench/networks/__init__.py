@@ -1,1 +1,0 @@
-"""Benchmark of training step time when storage traffic shares the all-reduce network or uses a separate one."""

@@ -1,1 +1,0 @@
-"""Benchmark of the replicated, fault-tolerant all-reduce against an unreplicated one."""

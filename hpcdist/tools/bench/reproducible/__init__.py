@@ -1,1 +1,0 @@
-"""`hpcdist bench reproducible`: the cost of results that do not depend on the ranks."""
