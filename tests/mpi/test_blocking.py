@@ -152,6 +152,14 @@ def test_a_repeated_integer_average_is_exact(comm, medium, dtype, nbytes, monkey
 
 
 @several_ranks
+def test_a_mismatch_of_known_calls_names_mpi4pys_operators(comm, medium):
+    for op in (MPI.MAX, MPI.MIN):
+        hpcdist.allreduce(comm, np.ones(7), op)
+    assert "op=" not in error_of(comm, lambda: hpcdist.allreduce(comm, np.ones(7 - (RANK == LAST)), MPI.MAX))
+    assert "op='min'" in error_of(comm, lambda: hpcdist.allreduce(comm, np.ones(7), MPI.MIN if RANK else MPI.MAX))
+
+
+@several_ranks
 def test_a_known_integer_average_keeps_its_checks(comm, medium):
     for count in (4, 5):
         hpcdist.allreduce(comm, np.zeros(count, int), "avg")

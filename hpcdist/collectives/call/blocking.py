@@ -33,7 +33,7 @@ from hpcdist.collectives.agree.arguments import (
     validated,
 )
 from hpcdist.collectives.agree.call_info import is_shared, why_not_bounced, without_order
-from hpcdist.collectives.agree.signature import Signature, compare
+from hpcdist.collectives.agree.signature import Signature, compare, operator_name
 from hpcdist.collectives.call.size_classes import CallKind, SizeClass, SizeClasses
 from hpcdist.collectives.choose.auto import Table, load_selection
 from hpcdist.collectives.run.averaged import host_conversions
@@ -527,7 +527,7 @@ class BlockingCalls:
         Valid and equal calls fail the check if they need a new plan, or if only some ranks would use a plan.
         """
         with on_torch_stream(gpu_of_tensors(given.buffer, given.out)):
-            self._resolve(given)
+            self._resolve(given._replace(op=operator_name(given.op)))  # a short entry passes on mpi4py's operators
 
     def _resolve(self, arguments: Arguments) -> None:
         call, reports = self._agree(arguments)
