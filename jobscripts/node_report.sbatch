@@ -58,12 +58,12 @@ echo "$(date +%FT%T) job $SLURM_JOB_ID on $SLURM_JOB_NODELIST: ${launch[*]} with
     echo
 } >"$page"
 
-# The benchmark saves its tables after every round, so a job that fails or times out still leaves a page.
+# The benchmark saves its tables after every row, so a job that fails or times out still leaves a page.
 trap '[ ! -e "$out/bench.md" ] || cat "$out/bench.md" >>"$page"' EXIT
 
 code=0
 hpcdist job --once -- hpcdist bench calls --launcher "${launch[*]}" --ranks "$(IFS=, && echo "${ranks[*]}")" \
-    --hosts 0 --rounds 3 --seconds 60 --out "$out" "$@" || code=$?
+    --hosts 0 --seconds 60 --out "$out" "$@" || code=$?
 if [ "$code" -ne 0 ]; then
     echo "$(date +%FT%T) failed with code $code; see the messages above and $page" >&2
     exit "$code"

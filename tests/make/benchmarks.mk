@@ -4,11 +4,7 @@
 PEER_openmpi := openmpi
 PEER_mpich   := mpich
 PEER_impi    := impi-rt
-PEER_ray     := ray
-PEER_dask    := distributed
-PEER_monarch := torchmonarch
 BENCH_PEERS  := $(foreach peer,openmpi mpich impi,$(BENCH)/$(peer)/.installed)
-CLIENT_PEERS := $(foreach peer,ray dask monarch,$(BENCH)/$(peer)/.installed)
 
 $(BENCH_PEERS): $(BENCH)/%/.installed: $(PROJECT)
 	$(compiler)
@@ -19,12 +15,7 @@ $(BENCH_PEERS): $(BENCH)/%/.installed: $(PROJECT)
 	    { rm -rf $(BENCH)/$*; cat $(BENCH)/$*.log; exit 1; }
 	touch $@
 
-$(CLIENT_PEERS): $(BENCH)/%/.installed:
-	$(PYTHON) -m venv $(BENCH)/$*
-	$(BENCH)/$*/bin/python $(PIP) $(PEER_$*)
-	touch $@
-
-.PHONY: bench bench-peers bench-accuracy bench-dropin bench-backend bench-overlap bench-gpu bench-controller
+.PHONY: bench bench-peers bench-dropin bench-backend bench-overlap bench-gpu
 bench-peers: $(BENCH_PEERS) $(TORCH)/.installed
 
 # The main figures of docs/results.md. Everything is installed first, so that the measurements have the machine to themselves.
@@ -40,14 +31,11 @@ $(TORCH)/.transformers: $(TORCH)/.installed
 	$(TORCH)/bin/python $(PIP) transformers
 	touch $@
 
-PEERS := --environments $(BENCH) --torch $(TORCH)/bin/python
 bench-calls: $(STAMP) bench-peers traffic-control
-	$(HPCDIST) bench calls $(PEERS) --hosts 0 --seconds 170
-	$(HPCDIST) bench calls $(PEERS) --ranks 0 --hosts 6 --rounds 3
+	$(HPCDIST) bench calls --environments $(BENCH) --torch $(TORCH)/bin/python
 
-bench-algorithms: $(STAMP) $(BENCH)/openmpi/.installed traffic-control
-	$(HPCDIST) bench algorithms $(PEERS) --ranks 0 --hosts 6,8 --rates 200mbit --sizes 1KiB,64KiB,1MiB,4MiB \
-	    --algorithms ring,halving_doubling,binary_blocks --rounds 4 --seconds 150 --out results/algorithms
+bench-algorithms: $(STAMP) traffic-control
+	$(HPCDIST) bench algorithms
 
 bench-own-loop: $(STAMP) build/fashion.h5
 	mkdir -p results/own-loop
@@ -79,11 +67,9 @@ bench-checkpoints: $(STAMP) $(TORCH)/.installed
 	$(HPCDIST) bench checkpoints --ranks 2 --sizes 64MiB,512MiB --rounds 5 --seconds 150 --torch $(TORCH)/bin/python \
 	    --scratch $(SCRATCH)
 
-# Every all-reduce benchmark with its defaults. BENCH_SECONDS is the approximate time for their measurements.
-BENCH_SECONDS ?=
-bench: $(STAMP) traffic-control
-	-$(MAKE) --keep-going --jobs=1 bench-peers
-	$(HPCDIST) bench all $(PEERS) $(if $(BENCH_SECONDS),--seconds $(BENCH_SECONDS))
+# Both all-reduce benchmarks, one after the other.
+bench:
+	$(MAKE) --no-print-directory --keep-going --jobs=1 bench-calls bench-algorithms
 
 PAIRS ?= 4
 bench-dropin: $(OUTSIDE)/.installed
@@ -98,11 +84,6 @@ METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-
 .PHONY: bench-methods $(METHODS)
 bench-methods:
 	$(MAKE) --no-print-directory --keep-going --jobs=1 $(METHODS)
-
-# Former names.
-.PHONY: bench-training
-bench-accuracy: bench-large-batches bench-codecs
-bench-training: bench-step
 
 build/fashion.h5: | $(STAMP) $(FASHION)
 	mkdir -p $(@D)
@@ -159,9 +140,6 @@ bench-gpu: $(STAMP)
 bench-gpu-host: $(CUPY)/.emulated
 	EMULATED_GPUS=8 EMULATED_CUDA_AWARE_MPI=1 PYTHONPATH=$(CURDIR)/tests $(CUPY)/bin/hpcdist run -n 8 -- \
 	    python -m soak.gpu_host_time --out results/gpu-host
-
-bench-controller: $(STAMP) $(CLIENT_PEERS) traffic-control
-	$(HPCDIST) bench controller --environments $(BENCH)
 
 .PHONY: figures
 figures: $(STAMP)

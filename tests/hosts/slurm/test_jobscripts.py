@@ -102,11 +102,12 @@ def test_node_report_describes_the_node_and_has_tables_for_each_rank_count(slurm
     job = submit(slurm, "node_report.sbatch", arguments=arguments, env=env)
     complete(slurm, job)
     page = (slurm.folder / f"node-report-{job}.md").read_text()
-    for words in ("Model name:", "Socket(s):", "mpi4py ", "hpcdist 0.", "| scatter |", "correct in every element"):
+    for words in ("Model name:", "Socket(s):", "mpi4py ", "hpcdist 0.", "| scatter |"):
         assert words in page
+    assert "Incomplete" not in page
     for ranks in env.get("RANKS", "2").split():
         assert re.search(rf"^- {ranks} ranks: \d+ x \d", page, re.MULTILINE), page
-        assert f"## Call patterns, {ranks} ranks" in page
+        assert f"## {ranks} ranks" in page
 
 
 def with_torch():

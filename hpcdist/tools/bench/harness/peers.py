@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,9 +14,6 @@ from hpcdist.tools.bench.harness.processes import output_tail
 
 OPEN_MPI, MPICH, INTEL, GLOO = "Open MPI", "MPICH", "Intel MPI", "Gloo"
 FOLDERS = {OPEN_MPI: "openmpi", MPICH: "mpich", INTEL: "impi"}  # subdirectories of --environments
-MPIS = tuple(FOLDERS)
-NAMES = (*MPIS, GLOO)
-OLD, NEW = "old", "new"  # hpcdist at two commits, both on the current environment's MPI
 
 ASK_MPI = """
 import importlib.metadata, json, hpcdist, mpi4py
@@ -35,7 +31,7 @@ print(json.dumps({"library": "torch " + torch.__version__}))
 """
 
 
-class PeerUnavailable(Exception):
+class PeerUnavailable(OSError):
     """Raised when a peer library is not installed or not usable; the message gives the reason."""
 
 
@@ -44,44 +40,18 @@ class Peer:
     """A library to benchmark, and the Python environment that provides it.
 
     Attributes:
-        name: Name of the library, or `OLD` or `NEW` for a commit of hpcdist.
+        name: Name of the library.
         python: Interpreter of the environment.
         versions: Version information for the report.
-        source: For a commit of hpcdist, the directory that contains its package.
     """
 
     name: str
     python: Path
     versions: str
-    source: Path | None = None
-
-    @property
-    def mpi(self) -> bool:
-        """Whether this library is an MPI implementation, in which case hpcdist can also run on top of it."""
-        return self.name in MPIS
 
 
-def find(names: Sequence[str], folder: Path, torch: Path) -> tuple[list[Peer], list[str]]:
-    """Locate the libraries to compare against; return the usable ones, and an error message for each other one.
-
-    Args:
-        names: Libraries to look for, from `NAMES`.
-        folder: Directory that contains one environment per MPI library.
-        torch: Python interpreter that has PyTorch, for Gloo.
-    """
-    usable, missing = [], []
-    for name in names:
-        try:
-            usable.append(peer_of(name, torch if name == GLOO else folder / FOLDERS[name] / "bin" / "python"))
-        except PeerUnavailable as why:
-            missing.append(f"{name}: {why}")
-    return usable, missing
-
-
-def peer_of(name: str | None, python: Path) -> Peer:
+def peer_of(name: str, python: Path) -> Peer:
     """Check that the interpreter `python` can use the library `name`, and collect version information.
-
-    If `name` is None, any MPI library that is or derives from one of `MPIS` is accepted.
 
     Raises:
         PeerUnavailable: If the interpreter does not exist, cannot load the library, or loads a different one.
@@ -94,11 +64,7 @@ def peer_of(name: str | None, python: Path) -> Peer:
     if done.returncode:
         raise PeerUnavailable(f"{python} cannot load the library: {output_tail(done.stderr)}")
     found = json.loads(done.stdout.splitlines()[-1])
-    loaded = maker(found["library"])
-    name = name or loaded
-    if name is None:
-        raise PeerUnavailable(f"{python} loads {found['library']}, which derives from none of {', '.join(MPIS)}")
-    if name in MPIS and loaded != name:
+    if name != GLOO and maker(found["library"]) != name:
         raise PeerUnavailable(f"{python} loads {found['library']} instead")
     library = found.pop("library")
     versions = ", ".join([library, *(f"{other} {number}" for other, number in found.items())])
