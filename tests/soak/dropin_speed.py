@@ -18,8 +18,8 @@ from time import perf_counter
 import click
 
 from hpcdist.tools.bench.harness.checkout import code_version
-from hpcdist.tools.bench.harness.report import rows
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail
+from hpcdist.tools.bench.harness.report import table
 from hpcdist.util.sampling import now
 from soak.dropin_programs import heat_kmeans, pylops_cgls, pysdc_allen_cahn
 
@@ -116,13 +116,13 @@ def describe_machine() -> str:
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), required=True, help="The Markdown report.")
 def main(pairs: int, out: Path) -> None:
     """Measure all programs and write the report."""
-    machine, table = describe_machine(), []
+    machine, rows = describe_machine(), []
     for program in PROGRAMS:
-        table.append(measure(program, pairs))
-        click.echo(" | ".join(table[-1]))
+        rows.append(measure(program, pairs))
+        click.echo(" | ".join(rows[-1]))
     head = ["# Whole programs under the drop-in", "", f"    make bench-dropin PAIRS={pairs}", "", machine, ""]
     out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text("\n".join([*head, METHOD.format(ranks=RANKS, pairs=pairs), *rows(COLUMNS, table)]))
+    out.write_text("\n".join([*head, METHOD.format(ranks=RANKS, pairs=pairs), *table(COLUMNS, rows)]))
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@
 
 import ctypes
 import sys
-import time
 import timeit
 from functools import partial
 from pathlib import Path
@@ -15,9 +14,10 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist import explicit
-from hpcdist.tools.bench.allreduce.c_loop import allreduce_loop
+from hpcdist.sweep.timing import paired
+from hpcdist.tools.bench.harness.c_loop import allreduce_loop
 from hpcdist.tools.bench.harness.report import ratio
-from hpcdist.util.sampling import Spread, digits, order
+from hpcdist.util.sampling import digits
 from soak import reports
 
 COMM = MPI.COMM_WORLD
@@ -75,18 +75,11 @@ def column(kib, peers):
         assert (array == np.arange(array.size) % 1000 * (2 if "average" in name else 4)).all(), name
     array[:] = 0
     repeats = min(200, max(1, 8192 // kib))
-    seconds = {name: [] for name in loops}
-    for number in range(ROUNDS):
-        for name in order([*loops], number):
-            loops[name](1)  # warms the caches, and aligns the ranks
-            began = time.perf_counter()
-            loops[name](repeats)
-            seconds[name].append(max(COMM.allgather(time.perf_counter() - began)) / repeats)
+    batches = {name: partial(loop, repeats) for name, loop in loops.items()}
+    seconds = paired(COMM, batches, ROUNDS, fill=0, before=lambda name: loops[name](1))  # warms the caches
     fastest = min((seconds[name] for name in peers), key=np.median)
-    cells = {
-        f"C, {name}" if name in peers else name: ratio(Spread.paired(own, fastest)) for name, own in seconds.items()
-    }
-    return cells | {"The fastest in C, us": digits(1e6 * np.median(fastest))}
+    cells = {f"C, {name}" if name in peers else name: ratio(own, fastest) for name, own in seconds.items()}
+    return cells | {"The fastest in C, us": digits(1e6 * np.median(fastest) / repeats)}
 
 
 def main(report):

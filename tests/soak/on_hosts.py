@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 from hpcdist import __version__
-from hpcdist.tools.bench.harness import launch, page
+from hpcdist.tools.bench.harness import launch
 from hpcdist.tools.bench.harness.peers import MPICH, OPEN_MPI, Peer
+from hpcdist.tools.bench.harness.report import table
 from hpcdist.tools.cluster.plan import network
 
 THIS_MPI = Peer(OPEN_MPI, Path(sys.executable), "")
@@ -31,6 +32,6 @@ def hpcdist(place, library, ranks, arguments, folder, **variables):
 
 
 def write_report(path, title, method, header, rows):
-    lines = [f"# {title}", "", f"{method} Measured with hpcdist {__version__}.", "", *page.rows(header, rows)]
+    lines = [f"# {title}", "", f"{method} Measured with hpcdist {__version__}.", "", *table(header, rows)]
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_text("\n".join(lines))

@@ -11,6 +11,7 @@ import tempfile
 import time
 import timeit
 from contextlib import redirect_stdout
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -20,10 +21,11 @@ from support.pages import ROOT
 
 import hpcdist
 from hpcdist import explicit
+from hpcdist.sweep.timing import paired
 from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.train.output import log
 from hpcdist.train.run import train
-from hpcdist.util.sampling import Spread, digits
+from hpcdist.util.sampling import digits
 from soak import reports
 
 COMM = MPI.COMM_WORLD
@@ -53,12 +55,11 @@ def optimizer_rounds(sizes, shard=False):
     by_hand = ByHand(sum(sizes))
     steps = max(3, 20_000_000 // sum(sizes))
 
-    def seconds(side):
-        side.step(gradients)  # warms the caches, and aligns the ranks
-        return max(COMM.allgather(timeit.timeit(lambda: side.step(gradients), number=steps))) / steps
-
     with hpcdist.DistributedOptimizer(COMM, weights, "momentum", 0.1, shard=shard) as optimizer:
-        rounds = [(seconds(optimizer), seconds(by_hand)) for _ in range(ROUNDS)]
+        sides = {"hpcdist": partial(optimizer.step, gradients), "by hand": partial(by_hand.step, gradients)}
+        batches = {name: partial(timeit.Timer(step).timeit, steps) for name, step in sides.items()}
+        seconds = paired(COMM, batches, ROUNDS, fill=0, before=lambda name: sides[name]())  # warms the caches
+    rounds = np.transpose([*seconds.values()]) / steps
     assert np.allclose(np.concatenate(weights), by_hand.weights, rtol=1e-3)
     return f"{len(sizes)} arrays, {sum(sizes):,} weights" + (", sharded" if shard else ""), rounds
 
@@ -92,7 +93,7 @@ def main(data, report):
     rows = []
     for name, rounds in cases:
         own, by_hand = 1e3 * np.transpose(rounds)
-        rows.append([name, digits(np.median(own)), digits(np.median(by_hand)), ratio(Spread.of(own / by_hand))])
+        rows.append([name, digits(np.median(own)), digits(np.median(by_hand)), ratio(own, by_hand)])
     if COMM.rank == 0:
         lines = reports.heading("A step against a loop written by hand", "make bench-own-loop")
         lines.append(

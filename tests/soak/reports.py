@@ -3,15 +3,12 @@
 import os
 
 from hpcdist.tools.bench.harness.checkout import code_version
-from hpcdist.tools.bench.harness.report import rows
+from hpcdist.tools.bench.harness.report import table
 from hpcdist.util.sampling import now
+
+__all__ = ["heading", "table"]
 
 
 def heading(title, command):
     """Return the lines with a report's title, the command that repeats it, the date and the commit."""
     return [f"# {title}", "", f"    {command}", "", f"{now()}, {code_version()}, {os.cpu_count()} cores.", ""]
-
-
-def table(columns, lines):
-    """Return the lines of a table with cells of any type, and a blank line."""
-    return [*rows(columns, ([*map(str, line)] for line in lines))]

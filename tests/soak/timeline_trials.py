@@ -8,26 +8,32 @@ from pathlib import Path
 import numpy as np
 
 import hpcdist
+from hpcdist.sweep.timing import paired
 from hpcdist.tools.bench.harness.report import ratio
 from hpcdist.util.recorder import RECORDER
-from hpcdist.util.sampling import Spread, order
 from soak import reports
 
 ROUNDS = 200
+COMMUNICATORS = 10
 COMPARED = "halving_doubling", "binary_blocks"
 
 
 def cost_of(world, function, algorithm, array):
     """Return the time with recording over that without. Several communicators even out the placement of memory."""
-    pairs = [(world.Dup(), world.Dup()) for _ in range(10)]
-    seconds = {False: [], True: []}
-    for number in range(ROUNDS):
-        for is_on in order([False, True], number):
-            RECORDER.is_on = is_on
-            call = partial(function, pairs[number // 4 % len(pairs)][is_on], array, algorithm=algorithm)
-            timeit.timeit(call, number=2)
-            seconds[is_on].append(max(world.allgather(timeit.timeit(call, number=10 if array.size > 99 else 200))))
-    return ratio(Spread.paired(seconds[True], seconds[False]))
+    calls = {}
+
+    def switch_to(side):
+        RECORDER.is_on = side == "on"
+        calls[side].timeit(2)
+
+    ratios = []
+    for _ in range(COMMUNICATORS):
+        for side in ("off", "on"):
+            calls[side] = timeit.Timer(partial(function, world.Dup(), array, algorithm=algorithm))
+        batches = {side: partial(call.timeit, 10 if array.size > 99 else 200) for side, call in calls.items()}
+        seconds = paired(world, batches, ROUNDS // COMMUNICATORS, fill=0, before=switch_to)
+        ratios.extend(seconds["on"] / seconds["off"])
+    return ratio(ratios)
 
 
 def cost(report):
