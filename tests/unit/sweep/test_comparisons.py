@@ -137,3 +137,10 @@ def test_merging_reports_what_it_replaces_and_mixes(tmp_path):
 def test_a_label_keeps_its_folder_only_to_tell_files_apart():
     names = ["explicit:/long/way/mine.py:f", "a/b.py:f", "c/b.py:f", "ring/64KiB"]
     assert [*short_names(names).values()] == ["explicit:mine.py:f", *names[1:]]
+
+
+@pytest.mark.parametrize(("count", "rank"), [(4, 0), (5, 1), (7, 1), (8, 2), (11, 3), (30, 11)])
+def test_median_bounds_are_one_sided_95_percent_order_statistics(count, rank):
+    found = Spread.bounded([float(value) for value in range(count, 0, -1)])
+    assert (found.low, found.high) == ((rank, count + 1 - rank) if rank else (0, float("inf")))
+    assert (found.median, found.count) == ((count + 1) / 2, count)
