@@ -12,6 +12,8 @@ from pathlib import Path
 from time import sleep
 from typing import Any
 
+import click
+
 from hpcdist.tools.bench.harness.launch import LocalMachine, cluster, place_of
 from hpcdist.tools.bench.harness.peers import Peer
 from hpcdist.tools.bench.harness.processes import (
@@ -59,6 +61,7 @@ def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
     def work(comm: Any) -> int:
         if comm.rank == 0:
             report.add(name, _described(measure, comm))
+            click.echo(f"wrote {report.page}", err=True)
         else:
             for _ in _described(measure, comm):
                 pass
