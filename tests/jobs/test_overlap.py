@@ -1,72 +1,53 @@
 """Run the overlap benchmark on real ranks. Its timings are not evaluated."""
 
 import os
-import subprocess
-import sys
 
 import pytest
+from support.bench_sections import HPCDIST, failure_of, sections
 
-from hpcdist.tools.bench.harness.saved import read
-from hpcdist.tools.bench.overlap.ranks import Work, hidden
-from hpcdist.tools.bench.overlap.report import LIBRARY, OURS, WORK, Part
+from hpcdist.tools.bench.overlap import POLLS, compute, hidden
 
 pytestmark = pytest.mark.soak
 
-HPCDIST = [sys.executable, "-m", "hpcdist"]
-WAYS = [
-    "calls before and after the work",
-    "test() after each piece",
-    "thread",
-    "MPI_Iallreduce",
-    "MPI_Iallreduce, MPI_Test after each piece",
+VARIANTS = [
+    ("hpcdist", "none"),
+    ("hpcdist", "polling"),
+    ("hpcdist", "thread"),
+    ("MPI_Iallreduce", "none"),
+    ("MPI_Iallreduce", "polling"),
 ]
 
 
-@pytest.mark.parametrize("algorithm", ["ring", "auto"])
-def test_all_overlap_methods_are_measured_and_give_correct_results(tmp_path, algorithm):
-    options = ["--sizes", "4KiB,1MiB", "--algorithm", algorithm, "--rounds", "3", "--looks", "7"]
-    command = [*HPCDIST, "bench", "overlap", *options, "--out", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    part = read(tmp_path / "overlap.json", Part).parts["2 ranks"]
-    assert [each.nbytes for each in part.rows] == [4096, 1 << 20]
-    for each in part.rows:
-        assert each.wrong == 0
-        assert list(each.seconds) == [OURS, LIBRARY, WORK, *WAYS]
-        assert list(each.hidden) == WAYS
-        assert all(spread.count == 3 and spread.median > 0 for spread in each.seconds.values())
-    assert (tmp_path / "overlap.md").read_text().count("%") > 2 * len(WAYS)
+def test_each_way_to_make_progress_is_measured_at_each_size(tmp_path):
+    rows = sections(tmp_path, "overlap", "--sizes 4KiB,1MiB --rounds 3")["2 ranks"]["rows"]
+    cases = [(row["size"], row["all-reduce"].partition(",")[0], row["progress"]) for row in rows]
+    assert cases == [(size, *variant) for size in ("4 KiB", "1 MiB") for variant in VARIANTS]
+    assert all(row["both"]["low"] > 0 and "%" in row["hidden"]["text"] for row in rows)
 
 
 def test_benchmark_under_a_launcher_uses_the_existing_ranks(tmp_path):
-    options = ["--sizes", "4KiB", "--ranks", "7", "--rounds", "3", "--out", str(tmp_path / "out")]
-    command = [*HPCDIST, "run", "-n", "3", "--", *HPCDIST, "bench", "overlap", *options]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stderr.count("wrote ") == 1
-    ((name, part),) = read(tmp_path / "out" / "overlap.json", Part).parts.items()
+    launcher = [*HPCDIST, "run", "-n", "3", "--"]
+    ((name, section),) = sections(tmp_path, "overlap", "--sizes 4KiB --ranks 7 --rounds 3", launcher).items()
     assert name.startswith("3 ranks of ")
-    assert (part.machine["ranks"], [each.nbytes for each in part.rows]) == (3, [4096])
+    assert len(section["rows"]) == len(VARIANTS)
 
 
-def test_failed_job_is_reported_as_missing_and_fails_the_command(tmp_path):
-    command = [*HPCDIST, "bench", "overlap", "--sizes", "4KiB", "--out", str(tmp_path)]
+def test_failed_job_is_reported_and_fails_the_command(tmp_path):
     broken = {**os.environ, "HPCDIST_TIMEOUT": "never"}
-    done = subprocess.run(command, capture_output=True, text=True, check=False, env=broken)
-    assert done.returncode == 1
-    (missing,) = read(tmp_path / "overlap.json", Part).missing
-    assert missing.startswith("2 ranks: the job exited with ")
+    section = sections(tmp_path, "overlap", "--sizes 4KiB", code=1, environment=broken)["2 ranks"]
+    assert section["failure"].startswith("the job exited with ")
 
 
-def test_hidden_fraction_is_time_saved_over_the_shorter_duration():
-    for alone, work, together, share in ((2, 3, 3, 1), (3, 2, 3, 1), (2, 3, 5, 0), (2, 3, 6, -0.5), (2, 2, 3, 0.5)):
-        assert hidden([alone], [work], [together]).median == share
+def test_a_variant_that_reduces_nothing_fails_the_job():
+    fault = "from hpcdist.tools.bench import overlap\noverlap._Iallreduce.start = lambda self: None"
+    assert "rank 0: wrong result of MPI_Iallreduce" in failure_of("-n 2", fault, "overlap.rows(comm, [64], 1, 0)")
 
 
-def test_work_polls_after_each_piece():
-    from mpi4py import MPI
+def test_hidden_share_is_time_saved_over_the_shorter_duration():
+    assert hidden([2, 3, 2, 2, 2], [3, 2, 3, 3, 2], [3, 3, 5, 6, 3]).tolist() == [1, 1, 0, -0.5, 0.5]
 
-    work, looks = Work(MPI.COMM_SELF), []
-    work.do(10, 3, lambda: looks.append(None))
-    assert len(looks) == 3
-    assert work.seconds > 0
+
+def test_computation_polls_at_even_intervals():
+    calls = []
+    compute(lambda: calls.append("product"), 2 * POLLS, lambda: calls.append("poll"))
+    assert calls == ["product", "product", "poll"] * POLLS
