@@ -24,7 +24,7 @@ class Trial:
 
     Every rank is treated as a separate host, so that all data is sent as messages.
 
-    The constructor and `step` are collective over `comm`.
+    The constructor, `run` and `step` are collective over `comm`.
 
     Args:
         comm: The ranks to reduce over.
@@ -41,18 +41,19 @@ class Trial:
         how = {"algorithm": "ring", "topology": range(comm.size)}
         self.reducer = Reducer(comm, self.gradient, buckets, [how], method=method_of(codec))
 
-    def step(self, computes: float = 0.0) -> float:
-        """Simulate one training step and return the slowest rank's time in seconds.
-
-        The backward pass is replaced by sleeping for `computes` seconds in total.
-        """
-        self.comm.Barrier()
-        began = time.perf_counter()
+    def run(self, computes: float = 0.0) -> None:
+        """Simulate one training step, whose backward pass sleeps for `computes` seconds in total."""
         for layer in reversed(self.layers):
             time.sleep(computes / LAYERS)
             self.gradient[layer.start : layer.stop] = self.given[layer.start : layer.stop]
             self.reducer.ready(layer.name)
         self.reducer.wait()
+
+    def step(self) -> float:
+        """Simulate one training step without computation, and return the slowest rank's time in seconds."""
+        self.comm.Barrier()
+        began = time.perf_counter()
+        self.run()
         return self.comm.allreduce(time.perf_counter() - began, MPI.MAX)
 
     @property
