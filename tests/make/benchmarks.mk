@@ -137,7 +137,7 @@ bench-dispatch: $(STAMP)
 	$(HPCDIST) bench controller --only overhead --hosts 1,2 --seconds 0.4 --out results/methods/controller
 
 bench-bubbles: $(STAMP)
-	$(HPCDIST) bench pipelines --micro-batches 8 --traffic 0 --out results/methods/pipelines
+	$(HPCDIST) bench pipelines --micro-batches 8 --out results/methods/pipelines
 
 bench-imbalance: $(STAMP)
 	$(HPCDIST) bench experts --ranks 4 --tokens 256 --seconds 2 --steps 200 --out results/methods/experts
