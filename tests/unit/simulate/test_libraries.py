@@ -13,7 +13,7 @@ from hpcdist.simulate.mpi_library import MpiLibrary
 from hpcdist.simulate.nccl import COLLECTIVES, Forced, Nccl
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import PRESETS, named, uniform_topology
-from hpcdist.tools.bench.simulator import accuracy
+from hpcdist.tools.bench import accuracy
 from hpcdist.tools.planner.commands.simulate import simulate
 
 GIB = 1 << 30
@@ -144,11 +144,12 @@ def test_forced_settings_restrict_the_choice():
 
 
 def test_published_curves_are_reproduced():
-    gpus, cpus = [*accuracy.curves("nccl")], [*accuracy.curves("mpi")]
+    gpus, cpus = ([each for each in accuracy.published().curves if each.library == name] for name in ("nccl", "mpi"))
     assert (len(gpus), len(cpus)) == (15, 4)
-    assert np.median([accuracy.median_error(each.errors(64 << 20)) for each in gpus]) <= 0.15
-    assert np.median([accuracy.median_error(each.errors()) for each in gpus]) <= 0.30
-    assert all(np.median(np.abs(np.log2(1 + np.array(each.errors())))) <= 1 for each in cpus)
+    errors = [(each.errors(), np.array(each.sizes) >= 64 << 20) for each in gpus]
+    assert np.median([accuracy.median_error(each[large]) for each, large in errors]) <= 0.15
+    assert np.median([accuracy.median_error(each) for each, _ in errors]) <= 0.30
+    assert all(np.median(np.abs(np.log2(1 + each.errors()))) <= 1 for each in cpus)
 
 
 @pytest.mark.parametrize("name", PRESETS)

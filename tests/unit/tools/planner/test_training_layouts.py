@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from hpcdist.simulate.network import Network
 from hpcdist.simulate.topology import named, uniform_topology
-from hpcdist.tools.bench.simulator import published
+from hpcdist.tools.bench import accuracy
 from hpcdist.tools.planner.commands.simulate import simulate
 from hpcdist.tools.planner.language_model import MODELS, LanguageModel
 from hpcdist.tools.planner.training_step import ParallelDegrees, TrainingStep
@@ -74,7 +74,7 @@ def test_pipeline_ranks_hold_equally_many_layers(name, ranks, schedule):
 
 
 def test_the_embedding_and_the_head_each_replace_a_layer():
-    step = TrainingStep(published.published().models["llama-405b"], ParallelDegrees(1, 16, 1), "interleaved:4")
+    step = TrainingStep(accuracy.published().models["llama-405b"], ParallelDegrees(1, 16, 1), "interleaved:4")
     assert [*map(len, step.layers)] == [1, *[2] * 62, 1]
 
 
@@ -174,11 +174,11 @@ def test_expert_groups_are_aligned_to_nvlink_domains(tmp_path):
 @pytest.mark.soak
 @pytest.mark.limit(1200)
 def test_published_training_steps_are_reproduced():
-    assert np.median([abs(run.simulate() / run.seconds - 1) for run in published.published().runs]) <= 0.15
+    assert np.median([abs(run.simulate() / run.seconds - 1) for run in accuracy.published().runs]) <= 0.15
 
 
 def test_a_run_that_is_left_out_does_not_influence_its_prediction():
     slopes, simulated = np.array([[1.0, 0.0], [0.0, 1.0], [1.0, 1.0], [2.0, 1.0]]), np.full(4, 10.0)
-    measured = simulated + slopes @ (np.array([2.0, 16.0]) - published.CONSTANTS)
-    assert published.fit(measured, simulated, slopes) == pytest.approx([2.0, 16.0])
-    assert published.left_out(measured * [1, 1, 1, 3], simulated, slopes)[3] == pytest.approx(measured[3])
+    measured = simulated + slopes @ (np.array([2.0, 16.0]) - accuracy.CONSTANTS)
+    assert accuracy.fit(measured, simulated, slopes) == pytest.approx([2.0, 16.0])
+    assert accuracy.left_out(measured * [1, 1, 1, 3], simulated, slopes)[3] == pytest.approx(measured[3])
