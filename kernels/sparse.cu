@@ -1,4 +1,4 @@
-// Top-k sparsification: find a threshold that about k magnitudes reach, compact those elements in index order, and
+// Top-k sparsification: find the k-th largest magnitude, compact the k largest elements in index order, and
 // scatter-add them into a dense buffer. A magnitude is a float32's bits without the sign; these sort like the values.
 #include "block.cuh"
 
@@ -80,7 +80,7 @@ extern "C" __global__ void count_selected(Index* __restrict__ counts, const floa
     }
 }
 
-// Replaces `counts` by its exclusive prefix sum and writes the total to counts[spans]. Launch with one block.
+// Replaces `counts` by its exclusive prefix sum. Launch with one block.
 extern "C" __global__ void scan_counts(Index* __restrict__ counts, Index spans) {
     const Index each = (spans + THREADS - 1) / THREADS, begin = threadIdx.x * each;
     const Index end = begin + each < spans ? begin + each : spans;
@@ -92,16 +92,15 @@ extern "C" __global__ void scan_counts(Index* __restrict__ counts, Index spans) 
         counts[span] = before;
         before += count;
     }
-    if (threadIdx.x == 0) counts[spans] = written(total, TIE);
 }
 
-// Writes the selected elements in ascending index order, regardless of block scheduling. Elements beyond `capacity` are
-// dropped, which the caller can detect from counts[spans]. If `exact` is set, only as many ties are written as k needs.
+// Writes the selected elements in ascending index order, regardless of block scheduling. Only as many ties are
+// written as k needs.
 extern "C" __global__ void write_selected(int* __restrict__ indices, float* __restrict__ values, Index capacity,
                                           const float* __restrict__ x, Index n, const Search* __restrict__ search,
-                                          const Index* __restrict__ counts, int exact) {
+                                          const Index* __restrict__ counts) {
     const unsigned threshold = search->threshold;
-    const Index most_ties = exact ? search->wanted : TIE;
+    const Index most_ties = search->wanted;
     for (Index span = blockIdx.x; span * SPAN < n; span += gridDim.x) {
         const Index begin = span * SPAN + threadIdx.x * RUN;
         Index total;

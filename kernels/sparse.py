@@ -1,8 +1,7 @@
 """CUDA kernels for top-k sparsification: selecting the largest-magnitude elements and scatter-adding them.
 
 The threshold is found by radix select on the 31 magnitude bits, which sort like the values. Each pass builds a
-histogram of one digit and keeps the bin that contains the k-th largest magnitude. One pass gives an estimate at most
-1/8 below that magnitude, and three passes give it exactly.
+histogram of one digit and keeps the bin that contains the k-th largest magnitude. Three passes give it exactly.
 
 NaN counts as the largest value, so it is sent and the receiver can detect it. Zeros are never selected. No pass
 synchronizes with the host.
@@ -24,63 +23,52 @@ MAX_ELEMENTS = 2**31 - 1  # limit imposed by int32 indices
 SEARCH = np.dtype([("threshold", np.uint32), ("wanted", np.int64)], align=True)
 
 
-def select(
-    indices: Any, values: Any, x: Any, k: int, *, passes: int = 1, exact: bool = False, on: Device = CUDA
-) -> Any:
-    """Launch kernels that write the indices and values of about `k` largest-magnitude elements, in index order.
+def select(indices: Any, values: Any, x: Any, *, on: Device = CUDA) -> None:
+    """Launch kernels that write the indices and values of the k largest-magnitude elements, in index order.
 
-    At least `k` elements are selected, unless fewer than `k` are nonzero. More are selected if more reach the
-    threshold. Elements beyond the length of `indices` are dropped, so allocate spare capacity and check the returned
-    count.
+    Of the elements that tie at the threshold, the first ones are selected. If fewer than k are nonzero, the rest of the
+    output stays as it is.
 
-    Memory traffic: 4 * (passes + 2) bytes per element of `x`, plus 8 bytes per selected element.
+    Memory traffic: 20 bytes per element of `x`, plus 8 bytes per selected element.
 
     Args:
-        indices: Output indices, int32 [capacity].
-        values: Output values, float32 [capacity].
+        indices: Output indices, int32 [k], where k is from 1 to n.
+        values: Output values, float32 [k].
         x: Input, float32 [n].
-        k: Number of elements to select, from 1 to n.
-        passes: 1 for an estimated threshold, 2 for a relative error within 2**-13, 3 for the exact threshold.
-        exact: Use 3 passes, and write at most `k` elements: of those that tie at the threshold, the first ones.
         on: Device that holds the arrays and runs the kernels.
-
-    Returns:
-        An int64 [1] device array with the number of selected elements, including any that were dropped.
 
     Raises:
         TypeError: If an array is not in device memory or has the wrong dtype.
-        ValueError: If `k` or `passes` is out of range, an array has an invalid length, or the arrays overlap.
+        ValueError: If an array has an invalid length, or the arrays overlap.
     """
+    k = values.size
     if not 1 <= k <= x.size:
         raise ValueError(f"k must be between 1 and the length of x ({x.size}), got {k}")
-    if not 1 <= passes <= len(DIGITS):
-        raise ValueError(f"passes must be between 1 and {len(DIGITS)}, got {passes}")
     if x.size > MAX_ELEMENTS:
         raise ValueError(f"x must have at most {MAX_ELEMENTS} elements for int32 indices, got {x.size}; split it up")
     at = addresses(
         on,
         {"indices": indices, "values": values},
         {"x": x},
-        counts={"indices": values.size, "values": values.size, "x": x.size},
+        counts={"indices": k, "values": k, "x": x.size},
         types={"indices": "int32", "values": "float32", "x": "float32"},
     )
-    search = _search(at["x"], x.size, k, len(DIGITS) if exact else passes, on)
+    search = _search(at["x"], x.size, k, on)
     spans = -(-x.size // SPAN)
-    counts = on.empty(spans + 1, np.int64)
+    counts = on.empty(spans, np.int64)
     search_address, table = (np.uint64(on.address("workspace", array)) for array in (search, counts))
     blocks = blocks_for(256 * spans)
     on.launch("sparse", "count_selected", blocks, (table, at["x"], x.size, search_address))
     on.launch("sparse", "scan_counts", 1, (table, spans))
-    into = at["indices"], at["values"], values.size
-    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, search_address, table, np.int32(exact)))
-    return counts[spans:]
+    into = at["indices"], at["values"], k
+    on.launch("sparse", "write_selected", blocks, (*into, at["x"], x.size, search_address, table))
 
 
-def _search(x: np.uint64, count: int, k: int, passes: int, on: Device) -> Any:
+def _search(x: np.uint64, count: int, k: int, on: Device) -> Any:
     """Launch the radix-select kernels that find the top-k threshold, and return the device struct that will hold it."""
     search, counts = on.put(np.array([(0, k)], SEARCH).view(np.uint8)), on.zeros(BINS, np.uint64)
     search_address, bins = (np.uint64(on.address("workspace", array)) for array in (search, counts))
-    for shift, width in DIGITS[:passes]:
+    for shift, width in DIGITS:
         digit = np.int32(shift), np.int32(width)
         on.launch("sparse", "count_digits", blocks_for(count // 16), (bins, x, count, search_address, *digit))
         on.launch("sparse", "pick_digit", 1, (search_address, bins, digit[0]))

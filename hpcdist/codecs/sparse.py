@@ -50,7 +50,7 @@ class TopK(Codec):
         if not isinstance(values, np.ndarray):
             message.fill(0xFF)  # the kernels select no zeros, and decoding skips the index -1 of an unused entry
             if kept:
-                select(*_entries(message), values, kept, exact=True)
+                select(*_entries(message), values)
             return
         indices, sent = _entries(message)
         indices[...] = largest(np.abs(values), kept)

@@ -7,7 +7,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.kernels.reduce import HALF_FLOATS, average, binary
-from hpcdist.kernels.sparse import DIGITS
 
 
 def averaged(total: NDArray, size: int, dtype: np.dtype) -> NDArray:
@@ -49,26 +48,11 @@ def _magnitudes(x: NDArray[np.float32]) -> NDArray[np.uint32]:
     return x.view(np.uint32) & np.uint32(0x7FFFFFFF)
 
 
-def threshold_of(x: NDArray[np.float32], k: int, passes: int = 1) -> int:
-    """Return the top-k threshold that the CUDA kernels find, as float32 bits. This is their NumPy reference.
-
-    The threshold is the k-th largest magnitude in `x`. With fewer than 3 `passes`, its low bits are cleared.
-    """
-    shift, _ = DIGITS[passes - 1]
-    kth = np.sort(_magnitudes(x))[len(x) - k]
-    return int(kth) >> shift << shift
-
-
-def selected(
-    x: NDArray[np.float32], k: int, capacity: int, passes: int = 1
-) -> tuple[NDArray[np.int32], NDArray[np.float32], int]:
-    """Return the top-k (indices, values, count) of `x`. This is the NumPy reference for `select`.
-
-    Indices are ascending. Both arrays are truncated to `capacity`; `count` is the number selected before truncation.
-    """
-    sizes = _magnitudes(x)
-    indices = np.flatnonzero((sizes >= threshold_of(x, k, passes)) & (sizes > 0)).astype(np.int32)
-    return indices[:capacity], x[indices[:capacity]], len(indices)
+def selected(x: NDArray[np.float32], k: int) -> tuple[NDArray[np.int32], NDArray[np.float32]]:
+    """Return the ascending indices and the values of the top `k` nonzeros of `x`; the NumPy reference for `select`."""
+    order = np.argsort(-_magnitudes(x).astype(np.int64), kind="stable")
+    indices = np.sort(order[: min(k, np.count_nonzero(x))]).astype(np.int32)
+    return indices, x[indices]
 
 
 def scattered(out: NDArray[np.float32], indices: NDArray[np.int32], values: NDArray[np.float32]) -> NDArray[np.float32]:
