@@ -102,6 +102,9 @@ class Accelerator(Protocol):
     def empty(self, count: int, dtype: DTypeLike) -> DeviceArray:
         """Allocate an uninitialized 1-D device array that MPI and other processes can access."""
 
+    def trim(self) -> None:
+        """Return the unused memory of `empty` and `put` to the device."""
+
     def put(self, values: NDArray) -> DeviceArray:
         """Copy a host array to a new device array. Blocks until the copy is complete."""
 
@@ -143,12 +146,12 @@ _IS_MEASURING = ContextVar("is within a sweep or a study", default=False)
 
 
 def trim(accelerator: Accelerator, *, is_requested: bool = True) -> None:
-    """Return unused pool memory to the device, if the backend has the optional method `trim` for that.
+    """Return unused pool memory to the device.
 
     A pool that MPI has seen keeps its blocks for reuse, unless the program itself has asked for the memory.
     """
     if accelerator.identity not in SEEN_BY_MPI or (is_requested and not _IS_MEASURING.get()):
-        getattr(accelerator, "trim", lambda: None)()
+        accelerator.trim()
 
 
 @contextmanager

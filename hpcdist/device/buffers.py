@@ -1,4 +1,4 @@
-"""Validate communication buffers, which may be NumPy arrays or arrays of a registered device backend."""
+"""Validate communication buffers, which may be NumPy or CuPy arrays."""
 
 from __future__ import annotations
 
