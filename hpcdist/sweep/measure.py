@@ -208,7 +208,7 @@ class Bench:
                 for segment in distinct(self._segments(name, segments), point.nbytes):
                     for path in paths.of(name):
                         for place in places:
-                            self._add(partial(self.case, name, place, segment, path))
+                            self._add(partial(self._case, name, place, segment, path))
         except AgreedError:
             self.close()
             raise
@@ -263,11 +263,7 @@ class Bench:
                 for case in batch:
                     case.close()
 
-    def case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str = AUTO) -> Case:
-        """Create a benchmark case that runs `algorithm` on this object's buffers.
-
-        `placement` is "in_place" or "out_of_place". Append the case to `cases` to have it checked, timed and closed.
-        """
+    def _case(self, algorithm: str, placement: str, segment_nbytes: int | None, path: str) -> Case:
         given, result = self._arguments(placement), self.contents.result(self.comm.rank)
         if algorithm == COLLECTIVES[self.point.collective].nonblocking:
             call = validated_for_plan(given, transport_of(self.comm))
@@ -465,21 +461,21 @@ class Bench:
 
     # --- timing ---
 
-    def warm_up(self, effort: SamplingBudget, cases: Sequence[Case] | None = None) -> None:
-        """Warm up `cases`, by default all, and choose how many samples and calls per sample fit the budget `effort`."""
+    def warm_up(self, effort: SamplingBudget, cases: Sequence[Case]) -> None:
+        """Warm up `cases`, and choose how many samples and calls per sample fit the budget `effort`."""
         self._clear()
-        for case in self.cases if cases is None else cases:
+        for case in cases:
             seconds = [self.sample(case, 1) for _ in range(effort.warmup)]
             operation = self.comm.allreduce(min(seconds), MPI.MAX)
             case.samples, case.iterations = effort.divide(operation)
             case.is_long = operation >= LONG_CALL
 
-    def rounds(self, cases: Sequence[Case] | None = None, part: int = 0, parts: int = 1) -> Iterator[int]:
-        """Time `cases`, by default all, in rounds, and yield the round number after each round.
+    def rounds(self, cases: Sequence[Case], part: int = 0, parts: int = 1) -> Iterator[int]:
+        """Time `cases` in rounds, and yield the round number after each round.
 
         This takes one of several equal `parts` of their samples. A slow case, which has fewer, leaves out some rounds.
         """
-        shares = [(case, len(range(part, case.samples, parts))) for case in (self.cases if cases is None else cases)]
+        shares = [(case, len(range(part, case.samples, parts))) for case in cases]
         count = max((samples for _, samples in shares), default=0)
         self._clear()
         for number in range(count):

@@ -105,9 +105,9 @@ def test_unknown_control_variable_is_named_in_the_error():
 def test_every_algorithm_and_segment_size_is_validated_and_timed(fixed):
     names = [LIBRARY, *fixed.names]
     with Bench(WORLD, POINT, names, (64, 256), library=fixed) as bench:
-        bench.warm_up(SamplingBudget(samples=3, iterations=2))
+        bench.warm_up(SamplingBudget(samples=3, iterations=2), bench.cases)
         bench.check()
-        for _ in bench.rounds():
+        for _ in bench.rounds(bench.cases):
             pass
         assert {case.algorithm: str(case.bad) for case in bench.cases if case.bad} == {}
         assert {case.algorithm for case in bench.cases} == set(names)
@@ -191,8 +191,8 @@ def test_every_call_runs_inside_the_algorithm_selection_context(fixed):
         real, case.chosen = case.call, Chosen
         case.call = lambda: (entered.append("call"), real())
         bench.check()
-        bench.warm_up(SamplingBudget(samples=2, iterations=2, warmup=2))
-        for _ in bench.rounds():
+        bench.warm_up(SamplingBudget(samples=2, iterations=2, warmup=2), bench.cases)
+        for _ in bench.rounds(bench.cases):
             pass
     assert entered.count("call") > 3
     last = "out"

@@ -191,8 +191,8 @@ def test_wrong_elements_are_counted_across_ranks():
 @pytest.mark.extra_ranks(1, 2, 5, 8)
 def test_sample_times_are_identical_on_all_ranks():
     with Bench(WORLD, Point(4, np.dtype("float32"), "sum"), ["ring", LIBRARY]) as bench:
-        bench.warm_up(SamplingBudget(samples=5, iterations=2, seconds=1e6))
-        assert sum(1 for _ in bench.rounds()) == 5
+        bench.warm_up(SamplingBudget(samples=5, iterations=2, seconds=1e6), bench.cases)
+        assert sum(1 for _ in bench.rounds(bench.cases)) == 5
         for case in bench.cases:
             seconds = bench.seconds(case)
             assert len(seconds) == case.samples
