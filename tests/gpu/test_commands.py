@@ -13,6 +13,8 @@ import pytest
 from support.pages import ROOT
 
 from hpcdist.device import cuda_aware
+from hpcdist.tools.bench.gpu import ALGORITHMS
+from hpcdist.tools.bench.kernels import KERNELS
 from hpcdist.tools.doctor import aware
 
 pytestmark = [cuda_emulation.only, pytest.mark.limit(900)]
@@ -157,10 +159,33 @@ def test_the_tests_in_a_wheel_import_only_what_it_has(tmp_path):
     assert "test_gpu_collectives.py::" in done.stdout
 
 
-def test_gpu_benchmark_writes_one_report_for_all_rank_counts(tmp_path):
-    options = ["--ranks", "1,2", "--sizes", "4KiB,64KiB", "--rounds", "5", "--seconds", "0.01", "--out", tmp_path]
-    done = run(*HPCDIST, "bench", "gpu", *options, HPCDIST_CUDA_AWARE="0", EMULATED_GPUS="1")
+def benchmark_section(folder, name, *options, **variables):
+    done = run(*HPCDIST, "bench", name, "--sizes", "4KiB", "--rounds", "1", "--out", folder, *options, **variables)
     assert done.returncode == 0, done.stderr
-    parts = json.loads((tmp_path / "gpu.json").read_text())["parts"]
-    assert [parts[name]["machine"]["devices"]["ranks_per_device"] for name in ("1 rank", "2 ranks")] == [[1], [2]]
-    assert "## 2 ranks: efficiency" in (tmp_path / "gpu.md").read_text()
+    (section,) = json.loads((folder / f"{name}.json").read_text())["sections"].values()
+    return section
+
+
+@pytest.mark.parametrize("gpus", ["1", "2"])
+def test_gpu_benchmark_has_each_algorithm_and_path_or_the_reason_why_not(tmp_path, gpus):
+    section = benchmark_section(tmp_path, "gpu", "--ranks", "2", HPCDIST_CUDA_AWARE="0", EMULATED_GPUS=gpus)
+    expected = {(name, path) for name in ALGORITHMS for path in ("staged", "peer")} - {("shared", "staged")}
+    expected.add(("MPI_Allreduce", "staged"))
+    missing = {"path aware", "MPI_Allreduce, path aware"}
+    if gpus == "1":
+        missing.add("ncclAllReduce")
+    else:
+        expected.add(("ncclAllReduce", "nccl"))
+    assert {(row["algorithm"], row["path"]) for row in section["rows"] if "time" in row} == expected
+    assert {row["left out"] for row in section["rows"] if "time" not in row} == missing
+    assert ("up to 2 ranks on each" in str(section["about"])) == (gpus == "1")
+
+
+def test_kernel_benchmark_has_a_row_for_each_kernel(tmp_path):
+    rows = benchmark_section(tmp_path, "kernels")["rows"]
+    assert [row["kernel"] for row in rows] == [*KERNELS]
+    for row in rows:
+        time, bandwidth, copy = (row[column]["median"] for column in ("time", "bandwidth", "copy"))
+        kernel = KERNELS[row["kernel"]]
+        assert bandwidth * time * 1e3 == pytest.approx(4096 / kernel.itemsize * kernel.traffic)
+        assert row["share of the copy"]["median"] == pytest.approx(100 * bandwidth / copy)

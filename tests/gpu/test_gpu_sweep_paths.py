@@ -21,11 +21,8 @@ from hpcdist.sweep import inputs, measure, memory, paths
 from hpcdist.sweep.measure import Bench, Point, SamplingBudget
 from hpcdist.sweep.record import LIBRARY
 from hpcdist.sweep.run import Sweep
-from hpcdist.tools.bench.gpu import bench as bench_module
-from hpcdist.tools.bench.gpu.bench import ALL, ONE, DeviceBench, work
-from hpcdist.tools.bench.gpu.report import LEAST, Limit, Part, Record
-from hpcdist.tools.bench.harness.rank_results import ResultCollector
-from hpcdist.util import typed_json
+from hpcdist.tools.bench import gpu as benchmark
+from hpcdist.tools.bench import kernels
 
 __all__ = ["automatic_path", "folder"]  # fixtures
 
@@ -190,6 +187,7 @@ def test_a_gpu_that_is_too_small_is_found_before_measuring(monkeypatch):
         return real(self, count, dtype)
 
     monkeypatch.setattr(type(DEVICE), "empty", limited)
+    monkeypatch.setattr(type(DEVICE), "unused_bytes", lambda _: 0)  # blocks kept from earlier tests would suffice
     with pytest.raises(AgreedError, match=r"--max-bytes 1 MiB needs up to .* on this rank's GPU"):
         Sweep(WORLD, options(sizes=(8, 1 << 20)), DEVICE).run()
 
@@ -275,114 +273,25 @@ def test_shared_is_skipped_with_a_note_without_the_peer_path(capsys):
 
 def test_all_algorithms_are_measured_on_a_device():
     with bench([*ALLREDUCE, SHARED], count=64, asked=(STAGED,)) as made:
-        made.warm_up(SamplingBudget(samples=2, iterations=1))
+        made.warm_up(SamplingBudget(samples=2, iterations=1), made.cases)
         assert {case.algorithm for case in made.cases} == set(ALLREDUCE)
-        for _ in made.rounds():
+        for _ in made.rounds(made.cases):
             pass
         assert all((made.seconds(case) > 0).all() for case in made.cases)
 
 
 # --- the GPU benchmark ---
 
-OURS = ("ring", SHARED)
 
-
-def measured(out=None):
-    """Run the GPU benchmark for two sizes and return its report section."""
-    found = ResultCollector(WORLD, out, Part(), DEVICE)
-    work(found, (4096, 65536), OURS, ALL_PATHS, LEAST, 0.001)
-    return found.part
-
-
-def limits(part):
-    """Return the sizes that were measured."""
-    return [row.nbytes for row in part.rows if isinstance(row, Limit)]
-
-
-def test_time_lower_bound_is_the_faster_of_serial_and_concurrent_copies():
-    found = paths.find(WORLD, DEVICE, ALL_PATHS)
-    with DeviceBench(WORLD, DEVICE, 4096, OURS, found, sharers=WORLD.size) as made:
-        made.check()
-        made.add_copies(DEVICE)
-        made.measure(LEAST, 0.001)
-        limit, *records = made.results()
-        one, every = (made.seconds(case) / made.row for case in made.cases[:2])
-        assert [case.algorithm for case in made.cases[:2]] == [ONE, ALL]
-        assert limit.floor_us == pytest.approx(1e6 * np.median(np.minimum(WORLD.size * one, every)))
-        assert {(record.algorithm, record.path) for record in records} == {
-            *(("ring", path) for path in POSSIBLE),
-            (SHARED, PEER),
-            *((LIBRARY, path) for path in OF_LIBRARY),
-        }
-        for record in records:
-            assert (record.share is None) == (WORLD.size == 1)
-            assert (record.to_staged is None) == (record.path == STAGED or record.algorithm == SHARED)
-            assert (record.to_library is None) == ((record.algorithm, record.path) == (LIBRARY, STAGED))
-            assert (record.us.count, record.wrong) == (LEAST, 0)
-
-
-def test_copies_move_the_whole_buffer():
-    with DeviceBench(WORLD, DEVICE, 4096, OURS, paths.find(WORLD, DEVICE, (STAGED,))) as made:
-        made.add_copies(DEVICE)
-        made.buffers.fill(made.source, 7)
-        made.buffers.fill(made.target, 8)
-        alone, together = made.cases[:2]
-        alone.call()
-        assert (gpus.peek(made.target).view(np.uint8) == (7 if WORLD.rank == 0 else 8)).all()
-        together.call()
-        assert (gpus.peek(made.target).view(np.uint8) == 7).all()
-
-
-def test_copies_repeat_and_rotate_through_buffers_only_for_large_sizes(monkeypatch):
-    monkeypatch.setattr(bench_module, "LARGE", 65536)
-    monkeypatch.setattr(bench_module, "TURN", 4 * 2 * 65536)
-    monkeypatch.setattr(bench_module, "ROW", 3)
-    copied = []
-    stream = type(DEVICE.stream())
-    real = stream.copy
-    monkeypatch.setattr(
-        stream, "copy", lambda self, target, source: copied.append(target.data.ptr) or real(self, target, source)
-    )
-    for nbytes, row, turn in ((4096, 1, 1), (65536, 3, 4)):
-        with DeviceBench(WORLD, DEVICE, nbytes, OURS, paths.find(WORLD, DEVICE, (STAGED,))) as made:
-            made.add_copies(DEVICE)
-            copied.clear()
-            for _ in range(turn):
-                made.cases[1].call()
-            assert (made.row, len(copied), len(set(copied))) == (row, row * turn, turn)
-            assert copied[turn:] == copied[:-turn] or turn == 1
-
-
-def test_results_are_saved_and_list_the_skipped_cases(folder):
-    part = measured(folder / "a.json")
-    WORLD.Barrier()
-    assert typed_json.decode((folder / "a.json").read_bytes(), Part, "a.json") == part
-    assert limits(part) == [4096, 65536]
-    assert not part.problems()
-    assert part.machine["devices"]["ranks_per_device"] == [WORLD.size // GPUS] * GPUS
-    missing = "\n".join(part.missing)
-    assert "NCCL left out: " in missing
-    assert ("path aware left out: " in missing) == (not gpus.IS_AWARE)
-
-
-def test_size_that_does_not_fit_in_memory_is_skipped(monkeypatch):
-    real = type(DEVICE).empty
-
-    def no_room(self, count, dtype):
-        if count * np.dtype(dtype).itemsize == 65536:
-            raise MemoryError("no room")
-        return real(self, count, dtype)
-
-    monkeypatch.setattr(type(DEVICE), "empty", no_room)
-    part = measured()
-    assert limits(part) == [4096]
-    assert any("64 KiB left out: " in text and "no room" in text for text in part.missing)
-
-
-def test_wrong_element_is_detected_and_reported_for_every_row(monkeypatch, capsys):
+def test_wrong_element_fails_the_benchmark_on_all_ranks(monkeypatch):
     real = inputs.expected
     monkeypatch.setattr(inputs, "expected", lambda *arguments: real(*arguments) + 1)
-    part = measured()
-    assert len(part.problems()) == sum(isinstance(row, Record) for row in part.rows) > 0
-    if WORLD.rank == 0:
-        assert "ring, 4 KiB float32 sum, path peer: " in capsys.readouterr().err
+    monkeypatch.setattr(benchmark, "ALGORITHMS", ())
+    with pytest.raises(AgreedError, match=f"{LIBRARY}, 64 B float32 sum, path staged: "):
+        list(benchmark.rows(WORLD, DEVICE, [64], 1, 0))
+
+
+def test_wrong_result_fails_the_benchmark_of_the_kernels(monkeypatch):
+    monkeypatch.setattr(kernels, "combine_at", lambda *_, on: None)
+    with pytest.raises(AgreedError, match="sum of 2, float64, 64 B: the result is wrong"):
+        list(kernels.rows(WORLD, DEVICE, [64], 1))

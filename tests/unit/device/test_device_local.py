@@ -1,7 +1,5 @@
 """Assignment of GPUs to ranks."""
 
-import subprocess
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -146,18 +144,3 @@ def test_hpcdist_gpu_variable_overrides_the_local_rank(cupy):
     for text in ("4", "-1", "GPU-1", ""):
         with pytest.raises(RuntimeError, match=rf"HPCDIST_GPU must be .* from 0 to 3, got '{text}'"):
             choose({"HPCDIST_GPU": text})
-
-
-def test_gpu_report_ranks_select_their_gpu_before_mpi_init():
-    program = """
-import sys
-from hpcdist.device.kinds import KINDS
-from hpcdist.tools.bench.gpu.ranks import main
-def choose():
-    print("mpi4py.MPI" in sys.modules, flush=True)
-    raise SystemExit
-KINDS["cuda"] = choose
-main()
-"""
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, check=True)
-    assert done.stdout.strip() == "False"

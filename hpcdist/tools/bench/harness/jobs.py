@@ -36,18 +36,27 @@ THIS_PYTHON = Peer("this environment", Path(sys.executable), "")
 
 
 def measure_on(
-    report: Report, measure: Measure, ranks: Iterable[int], hosts: Iterable[int] = (), rate: int = 0, **network: Any
+    report: Report,
+    measure: Measure,
+    ranks: Iterable[int],
+    hosts: Iterable[int] = (),
+    rate: int = 0,
+    before_mpi: Callable[[], object] | None = None,
+    **network: Any,
 ) -> None:
     """Add a section for each number of local `ranks` and of virtual `hosts`, whose links have `rate` bit/s.
 
     Under `srun` or `mpirun`, measure on the ranks that they have started instead, and exit.
+    Those and local ranks call `before_mpi` before they initialize MPI.
     """
     launcher = started(os.environ)
     if launcher and launcher.processes > 1:
+        if before_mpi:
+            before_mpi()
         _measure_on_world(report, measure, f"{launcher.processes} ranks of {launcher.launcher}")
         return
     for count in filter(None, ranks):
-        report.add(plural(count, "rank"), rows_of(measure, count))
+        report.add(plural(count, "rank"), rows_of(measure, count, before_mpi=before_mpi))
     for count in filter(None, hosts):
         links = reported(ValueError)(plan.network)(count, rate, **network)
         report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links))
@@ -74,7 +83,12 @@ def rows_on_hosts(measure: Measure, links: plan.Network) -> Iterator[Row]:
 
 
 def rows_of(
-    measure: Measure, ranks: int, launch: Launch | None = None, peer: Peer = THIS_PYTHON, has_mpi: bool = True
+    measure: Measure,
+    ranks: int,
+    launch: Launch | None = None,
+    peer: Peer = THIS_PYTHON,
+    has_mpi: bool = True,
+    before_mpi: Callable[[], object] | None = None,
 ) -> Iterator[Row]:
     """Start a job in the environment `peer`, by default on this machine, and yield each row as soon as it is measured.
 
@@ -84,7 +98,7 @@ def rows_of(
         ProcessError: If a rank fails.
     """
     with temporary_folder() as folder, ExitStack() as stack:
-        (folder / "task").write_bytes(pickle.dumps((measure, has_mpi)))
+        (folder / "task").write_bytes(pickle.dumps((measure, has_mpi, before_mpi)))
         rows = stack.enter_context((folder / "rows").open("a+"))
         log = stack.enter_context((folder / "log").open("w"))
         processes = [
@@ -116,7 +130,9 @@ def _described(measure: Measure, comm: Any) -> Iterator[Row]:
 
 
 def _run_rank(folder: Path) -> None:
-    measure, has_mpi = pickle.loads((folder / "task").read_bytes())
+    measure, has_mpi, before_mpi = pickle.loads((folder / "task").read_bytes())
+    if before_mpi:
+        before_mpi()
 
     def write(rows: Iterable[Row], rank: int) -> int:
         with open(os.devnull if rank else folder / "rows", "a") as file:
