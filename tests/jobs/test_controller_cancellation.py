@@ -13,12 +13,12 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from support.local_service import running
 from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, controller
 from hpcdist.controller.attach import FUNCTIONS, STATUS, reach
-from hpcdist.tools.bench.controller.local_service import HPCDIST, running
-from hpcdist.tools.bench.harness.processes import terminate
+from hpcdist.tools.bench.harness.processes import HPCDIST, terminate
 from hpcdist.util.signals import handled
 from hpcdist.util.watchdog import current_frames
 

@@ -16,11 +16,11 @@ from threading import Event
 import numpy as np
 import psutil
 import pytest
+from support.local_service import running
 from support.waiting import eventually
 
 from hpcdist import ArgumentError, HostError, LaunchError, controller
-from hpcdist.tools.bench.controller import service as benchmarks
-from hpcdist.tools.bench.controller.local_service import HPCDIST, running
+from hpcdist.tools.bench.harness.processes import HPCDIST
 
 EXAMPLE = Path(__file__).parents[2] / "jobscripts" / "transformer.py"
 MIB = 1 << 20
@@ -245,10 +245,25 @@ def test_killing_a_client_frees_its_memory_and_does_not_disturb_the_others(clien
     print("MiB before, highest and after:", memory // MIB, highest // MIB, resident(before[:, 0]) // MIB)
 
 
+def traffic(folder, hosts):
+    """Return the messages and the bytes that a client sends for 100 runs."""
+    add = controller.sharded(lambda x: x + 1)
+    with running(folder, [hosts]) as file, controller.connect(file) as client:
+        devices = client.allocate(hosts)
+        x = client.replicate(np.zeros(1), devices)
+        sent = []
+        for _ in range(2):  # the first round also sends the program
+            for _ in range(100):
+                x = add.on(devices)(x)
+            x.wait()
+            sent.append(np.array([client.channel.messages_sent, client.channel.bytes_sent]))
+    return (sent[1] - sent[0]).tolist()
+
+
 @pytest.mark.soak
 @pytest.mark.limit(600)
-def test_a_client_sends_the_same_for_2_and_16_hosts():
-    few, many = ({row.what: row.value.median for row in benchmarks.traffic(hosts)} for hosts in (2, 16))
+def test_a_client_sends_the_same_for_2_and_16_hosts(tmp_path_factory):
+    few, many = (traffic(tmp_path_factory.mktemp("service"), hosts) for hosts in (2, 16))
     assert few == many
 
 

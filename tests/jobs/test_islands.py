@@ -1,13 +1,11 @@
-"""Tests that tickets prevent deadlock between programs that span two islands, and tests of `bench controller`."""
+"""Tests that tickets prevent deadlock between programs that span two islands, and of killed islands."""
 
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
-
-from hpcdist.tools.bench.controller import tables
-from hpcdist.tools.bench.harness.saved import read
 
 PROGRAM = """
 import sys, time
@@ -75,31 +73,10 @@ def test_deadlock_without_tickets_is_reported_with_the_blocked_slots(tmp_path):
     assert not wanted
 
 
-def measured(folder, *options):
-    """Run `bench controller` and return its report. The timings are not meaningful here."""
-    command = [sys.executable, "-m", "hpcdist", "bench", "controller", "--rounds", "1", "--out", folder, *options]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return read(folder / "controller.json", tables.Part)
-
-
-@pytest.mark.soak
-@pytest.mark.limit(600)
-def test_controller_benchmark_reports_hpcdist_and_the_baselines(tmp_path):
-    report = measured(tmp_path, "--only=calls,pipelines,scale", "--hosts=2", "--seconds=0.02", "--environments=none")
-    assert [each.split()[2] for each in report.missing] == ["Ray", "Dask", "Monarch"]
-    ours = {tables.OURS, tables.REMOTE}
-    assert {row.who for row in report.rows if row.table == tables.RATES} == ours | {tables.FUTURES, tables.RANKS}
-    text = (tmp_path / "controller.md").read_text()
-    for table in (tables.STAGES, tables.SHARES, tables.BUSY, tables.PARITY, tables.PIPELINES):
-        assert f"| {tables.label(table)} |" in text
-    assert "| graph nodes for an addition with all-reduce | 2 | 2 | 2 | 2 | 2 |" in text
-    assert len({row.value.median for row in report.rows if row.what.startswith("bytes of a run")}) == 1
-
-
 @pytest.mark.soak
 @pytest.mark.limit(900)
-def test_results_stay_correct_whenever_an_island_is_killed(tmp_path):
-    report = measured(tmp_path, "--only", "kills", "--kills", "30")
-    assert report.wrong == []
-    assert next(row.value.count for row in report.rows if row.what.startswith("kill")) == 30
+def test_results_stay_correct_whenever_an_island_is_killed():
+    command = [sys.executable, "-m", "support.island_kills", "30"]
+    done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "after 30 kills" in done.stdout

@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
+from support.expert_workloads import WORKLOADS, chosen, owners
 
 from hpcdist.errors import AgreedError
 from hpcdist.parallel.experts import Dispatcher, Router
-from hpcdist.tools.bench.experts.workloads import WORKLOADS, chosen, owners
 from hpcdist.transport import node_memory
 from hpcdist.transport.exchange import exchange_sparsely
 

@@ -11,7 +11,6 @@ from hpcdist.graph.transition import transition
 from hpcdist.kernels.reduce import DTYPES
 from hpcdist.kernels.rows import Sums, spread_rows, sum_rows, summed
 from hpcdist.parallel.experts import Router, balance, layout_of, migration, rebias, repair, split, to_slots
-from hpcdist.tools.bench.experts.placements import busiest
 
 # --- routing ---
 
@@ -188,6 +187,14 @@ def test_indivisible_sizes_are_rejected(numbers, said):
 def test_invalid_loads_are_rejected(loads):
     with pytest.raises(ValueError, match="weight must be"):
         balance(loads, 2, 1, 1, 1)
+
+
+def busiest(phy2log, load, gpus):
+    """Return the busiest GPU's load over the mean, for each layer. Replicas of an expert split its load evenly."""
+    layers, experts = load.shape
+    count = np.stack([np.bincount(slots, minlength=experts) for slots in phy2log])
+    sums = np.take_along_axis(load / count, phy2log, axis=1).reshape(layers, gpus, -1).sum(axis=2)
+    return sums.max(axis=1) / sums.mean(axis=1)
 
 
 @pytest.mark.parametrize(("drift", "most"), [(0.05, 1.05), (0.3, 1.10)])
