@@ -1,93 +1,90 @@
-"""Run the training, gradient, expert and pipeline benchmarks on real ranks. Their timings are not evaluated."""
+"""Run the benchmarks of docs/methods.md at tiny sizes. Their timings are not evaluated."""
 
-import subprocess
 import sys
 
 import pytest
+from support.commands import cli_output, run_in
 
 from hpcdist.launch import processes
-from hpcdist.tools.bench.experts import report as experts
-from hpcdist.tools.bench.experts.workloads import WORKLOADS
-from hpcdist.tools.bench.faults import recovery
-from hpcdist.tools.bench.gradients import report as gradients
-from hpcdist.tools.bench.harness.saved import read
-from hpcdist.tools.bench.pipelines import report as pipelines
-from hpcdist.tools.bench.training import report as training
+from hpcdist.tools.bench import experts, faults, training
+from hpcdist.tools.bench.harness.processes import HPCDIST, Process
+from hpcdist.tools.bench.harness.report import Stored
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.limit(600)]
 
-SECTIONS = {
-    "gradients": gradients.Part,
-    "training": training.Part,
-    "experts": experts.ExpertsSection,
-    "pipelines": pipelines.PipelinesSection,
-}
+TINY_EXPERTS = ("--ranks", "2", "--tokens", "50", "--rounds", "1")
 
 
-def measure(out, *command):
-    """Run a benchmark on 2 ranks and return (report section, Markdown text)."""
-    command = [sys.executable, "-m", "hpcdist", "bench", *command, "--ranks", "2", "--out", str(out)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    part = read(out / f"{command[4]}.json", SECTIONS[command[4]]).parts["2 ranks"]
-    assert part.missing == []
-    return part, (out / f"{command[4]}.md").read_text()
-
-
-def test_gradient_benchmark_measures_all_cases_with_correct_results(tmp_path):
-    part, text = measure(tmp_path, "gradients", "--hosts", "0", "--nbytes", "64KiB", "--bucket-bytes", "9KiB")
-    found = [(row.model, row.backward, row.buckets, row.wrong) for row in part.rows]
-    assert found == [(model, ratio, 6, 0) for model in (gradients.SLEEPS, gradients.COMPUTES) for ratio in (1.0, 0.5)]
-    assert "## 2 ranks: 64 KiB in 6 buckets" in text
-
-
-def test_expert_benchmark_measures_all_dispatch_methods(tmp_path):
-    part, text = measure(tmp_path, "experts", "--tokens", "50", "--width", "8", "--rounds", "1", "--seconds", "0")
-    assert [row.workload for row in part.rows] == [*WORKLOADS]
-    assert all({*row.wrong} == {*experts.WAYS} - {experts.GLOO, experts.GLOO_PIECES} for row in part.rows)
-    assert all(busiest[experts.REPAIRED] < busiest[experts.STALE] for busiest in (row.busiest for row in part.placed))
-    assert "## 2 ranks" in text
-
-
-def test_both_runs_of_experts_have_the_same_load_until_the_first_rebalancing(tmp_path):
-    part, text = measure(tmp_path, "experts", "--tokens", "50", "--rounds", "1", "--seconds", "0", "--steps", "50")
-    without, rebalanced = part.imbalances
-    assert without[0] == rebalanced[0] >= 1
-    assert without[1] != rebalanced[1]
-    assert "## 2 ranks: load in training" in text
-
-
-@pytest.mark.parametrize("way", [recovery.RELAUNCH, "--survive"])
-def test_a_job_goes_on_after_the_benchmark_has_killed_a_rank(way, monkeypatch):
-    killed = []
-
-    def ranks_of(job):
-        killed.append((ranks := processes.ranks_of(job))[recovery.VICTIM])
-        return ranks
-
-    monkeypatch.setattr(recovery, "ranks_of", ranks_of)
-    assert recovery.seconds_lost(way) < recovery.TIMEOUT
-    assert [rank.is_running() for rank in killed] == [False]
-
-
-def test_no_pipeline_is_faster_than_its_kernels(tmp_path):
-    part, text = measure(tmp_path, "pipelines", "--micro-batches", "4", "--milliseconds", "5", "--rounds", "1")
-    assert {row.schedule for row in part.rows if row.tokens} == {"dualpipe", "dualpipev", "1f1b"}
-    assert all(row.seconds.median >= row.busy for row in part.rows)
-    assert "## 2 ranks, with experts" in text
+def measured(folder, name, *options):
+    """Run a benchmark of one section, and return its rows."""
+    Process([*HPCDIST, "bench", name, *options, "--out", "."], folder=folder).output()
+    [section] = Stored.read(folder / f"{name}.json").sections.values()
+    return section.rows
 
 
 @pytest.mark.digits
-def test_training_benchmark_measures_all_cases(tmp_path):
-    part, text = measure(tmp_path, "training", "--data", "digits", "--epochs", "1", "--seeds", "2")
-    cases = {name for group in training.CASES.values() for name in group}
-    assert {(row.case, row.seed) for row in part.rows} == {(case, seed) for case in cases for seed in (0, 1)}
-    assert all(f"| {training.LABELS.get(case, case)} |" in text for case in cases)
+@pytest.mark.parametrize("group", training.CASES)
+def test_training_compares_each_case_with_the_baseline(tmp_path, group):
+    rows = measured(tmp_path, "training", "--only", group, "--data", "digits", "--epochs", "1", "--seeds", "1")
+    assert [row[group] for row in rows] == [training.BASELINE, *training.CASES[group]]
+    for row in rows:
+        assert row["change"] == pytest.approx(row["accuracy [%]"] - rows[0]["accuracy [%]"], abs=0.02)
+    assert rows[0]["accuracy [%]"] > 30
+    pictures = {"large-batches.png"} if group == training.LARGE_BATCHES else set()
+    assert {path.name for path in tmp_path.iterdir()} == {"training.json", "training.md", *pictures}
+
+
+@pytest.mark.digits
+def test_asynchrony_runs_with_and_without_a_server(tmp_path):
+    ways = ["all-reduce", "synchronous", "diloco"]
+    tiny = ("--data", "digits", "--epochs", "1", "--seconds", "0", "--ranks", "3")
+    rows = measured(tmp_path, "asynchrony", "--ways", ",".join(ways), "--target", "0.2", *tiny)
+    assert [row["way"] for row in rows] == ways
+    for row in rows:
+        assert row["change"] == pytest.approx(row["accuracy [%]"] - rows[0]["accuracy [%]"], abs=0.02)
+    assert all(row["time to target"]["median"] > 0 for row in rows)
+
+
+def test_experts_have_the_same_load_until_the_first_rebalancing(tmp_path):
+    *exchanges, first, second = measured(tmp_path, "experts", *TINY_EXPERTS, "--steps", "50")
+    assert [row["routing"] for row in exchanges] == [routing for routing in experts.HEATS for _ in range(5)]
+    assert {"MPI_Alltoallv", "MPI_Alltoallv, not regrouped"} < {row["exchange"] for row in exchanges}
+    assert first["load"] == first["load with rebalancing"] >= 1
+    assert second["load"] != second["load with rebalancing"]
+
+
+def test_the_controller_is_compared_with_a_plain_loop(tmp_path):
+    rows = measured(tmp_path, "controller", "--ranks", "3", "--rounds", "1", "--seconds", "0.01")
+    assert [row["computation"] for row in rows] == ["0.1 ms", "1 ms", "10 ms"]
+    for row in rows:
+        assert row["throughput"]["median"] == pytest.approx(100 * row["plain"]["median"] / row["controller"]["median"])
 
 
 @pytest.mark.parametrize(
-    ("backward", "messages", "seconds"),
-    [(4.0, 4.0, 5.0), (4.0, 0.4, 4.1), (0.4, 4.0, 4.1), (0.0, 4.0, 4.0)],  # one bucket is never overlapped
+    ("name", "fault", "options", "message"),
+    [
+        ("experts", "sum_rows = lambda result, _: result.fill(0)", TINY_EXPERTS, "MPI_Alltoallv has a wrong result"),
+        ("controller", "plain = lambda *_: (1.0, 0.0)", (), "the plain loop has a wrong result"),
+    ],
+    ids=["experts", "controller"],
 )
-def test_step_time_lower_bound_is_the_longer_phase_plus_one_bucket(backward, messages, seconds):
-    assert gradients.least(2.0, backward, messages, 4) == pytest.approx(2.0 + seconds)
+def test_a_wrong_result_fails_the_job(tmp_path, name, fault, options, message):
+    program = f"import hpcdist.tools.bench.{name} as bench; bench.{fault}; bench.command()"
+    code, output = run_in(tmp_path, *HPCDIST, "run", "-n", "2", "--", sys.executable, "-c", program, *options)
+    assert code == 1
+    assert message in output
+
+
+@pytest.mark.parametrize("way", [faults.RELAUNCH, "survive"])
+def test_a_job_goes_on_after_the_benchmark_has_killed_a_rank(way, monkeypatch, tmp_path):
+    killed = []
+
+    def ranks_of(job):
+        killed.append((ranks := processes.ranks_of(job))[faults.VICTIM])
+        return ranks
+
+    monkeypatch.setattr(faults, "ranks_of", ranks_of)
+    cli_output(faults.command, "--only", way, "--rounds", 1, "--out", tmp_path)
+    [row] = Stored.read(tmp_path / "faults.json").sections["3 ranks"].rows
+    assert row["recovery"] == way
+    assert [rank.is_running() for rank in killed] == [False]

@@ -124,17 +124,17 @@ bench-codecs: $(STAMP) build/fashion.h5
 bench-onebit: $(TORCH)/.installed build/fashion.h5
 	PATH=$(abspath $(TORCH))/bin:$$PATH PYTHONPATH=tests python -m soak.onebit_accuracy build/fashion.h5 results/methods/onebit
 
-ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION) --cases alone --batch 128 --seconds 5
+ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION)
 # The learning rate is the one that bench-codecs finds for its baseline.
 bench-presets: $(STAMP) build/fashion.h5
-	$(ASYNCHRONY) --epochs 5 --learning-rate 0.2 --here --hosts 3 --out results/methods/presets
+	$(ASYNCHRONY) --epochs 5 --learning-rate 0.2 --ranks 4 --out results/methods/presets
 
 bench-slow-link: $(STAMP) build/fashion.h5 traffic-control
-	$(ASYNCHRONY) --epochs 2 --hosts 3 --rate 200mbit --target 0.85 \
+	$(ASYNCHRONY) --epochs 2 --ranks 0 --hosts 3 --rate 200mbit --target 0.85 \
 	    --ways all-reduce,all-reduce-dgc,diloco --out results/methods/slow-link
 
 bench-dispatch: $(STAMP)
-	$(HPCDIST) bench controller --only overhead --hosts 1,2 --seconds 0.4 --out results/methods/controller
+	$(HPCDIST) bench controller --out results/methods/controller
 
 bench-bubbles: $(STAMP)
 	$(HPCDIST) bench pipelines --micro-batches 8 --traffic 0 --out results/methods/pipelines
@@ -143,8 +143,7 @@ bench-imbalance: $(STAMP)
 	$(HPCDIST) bench experts --ranks 4 --tokens 256 --seconds 2 --steps 200 --out results/methods/experts
 
 bench-recovery: $(STAMP)
-	$(HPCDIST) bench faults --recoveries 3 --kills 0 --nbytes 0 --slow-nbytes 0 --no-watched --seeds 0 \
-	    --out results/methods/recovery
+	$(HPCDIST) bench faults --out results/methods/recovery
 
 bench-overlap: $(STAMP) traffic-control
 	$(HPCDIST) bench overlap --ranks 2 --hosts 2,4 --rate 200mbit --sizes 1MiB,4MiB --rounds 15 --seconds 30

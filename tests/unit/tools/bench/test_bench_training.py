@@ -1,42 +1,48 @@
-"""Tests of the statistics and tables of the training-accuracy benchmark."""
+"""The formulas of the benchmarks that train: `training`, `asynchrony` and `faults`."""
 
-import numpy as np
+import math
+
 import pytest
 
-from hpcdist.tools.bench.harness.saved import Report
-from hpcdist.tools.bench.training import report
-from hpcdist.tools.bench.training.report import PLAIN, Trained
+from hpcdist.optim.choice import OPTIMIZERS
+from hpcdist.tools.bench import asynchrony, faults, training
+from hpcdist.tools.bench.harness.processes import ProcessError
+from hpcdist.tools.bench.harness.training_runs import accuracy_columns
+from hpcdist.train.output.log import Row
 
 
-def runs(case, accuracies, seconds=1.0):
-    return [Trained(case, seed, 100, accuracy, seconds) for seed, accuracy in enumerate(accuracies)]
+@pytest.mark.parametrize(
+    ("accuracies", "baseline", "columns"),
+    [
+        ([0.52, 0.72, 0.92], [0.5, 0.7, 0.9], [72, 2, 2]),
+        ([0.79, 0.87], [0.8, 0.9], [83, -2, -8.31]),
+        ([0.5], [0.5], [50, 0, "-"]),
+    ],
+)
+def test_accuracies_are_paired_by_seed(accuracies, baseline, columns):
+    assert [*accuracy_columns(accuracies, baseline).values()] == columns
 
 
-def test_accuracy_differences_are_paired_by_seed():
-    rows = runs(PLAIN, [0.5, 0.7, 0.9]) + runs("lamb", [0.52, 0.72, 0.92], seconds=3.0)
-    assert [*report.lines(rows, ["lamb", "adam"])] == [["lamb", "100", "-", "72.00 %", "+2.00", "+2.00", "3.00"]]
+@pytest.mark.parametrize("factor", [1 / 8, 1, 4])
+def test_tuning_finds_the_best_rate_on_held_out_data(factor):
+    best = factor * OPTIMIZERS["lars"].rate
+
+    def train(settings):
+        assert settings["validation"] > 0
+        return training.Trained(1, 1.0, 0.0, -abs(math.log(settings["learning_rate"] / best)))
+
+    assert training.tuned_rate(train, {"optimizer": "lars"}) == best
 
 
-def test_confidence_bound_has_95_percent_coverage():
-    draws = np.random.default_rng(0).normal(1.0, 2.0, (4000, 5))
-    held = np.mean([values.mean() - report.margin(values) <= 1.0 for values in draws])
-    assert held == pytest.approx(0.95, abs=0.01)
+@pytest.mark.parametrize(("target", "seconds"), [(0.25, 5), (0.5, 10), (0.8, 17.5), (0.95, None)])
+def test_the_time_to_a_target_is_interpolated_up_to_its_first_crossing(target, seconds):
+    run = asynchrony.Trained([(10, 0.5), (20, 0.9), (30, 0.6), (40, 0.9)], nbytes=0)
+    assert run.seconds_to(target) == pytest.approx(seconds)
 
 
-def test_tables_show_known_cases_and_omit_unknown_ones():
-    rows = runs(PLAIN, [0.5]) + runs("LARS, of another report", [0.5])
-    text = report.text(Report({"2 ranks": report.Part(rows=rows)}), {})
-    assert "## 2 ranks: optimizers" in text
-    assert "| sgd | 100 | - | 50.00 % | +0.00 | - | 1.00 |" in text
-    assert "another report" not in text
-
-
-def test_large_batches_are_drawn_beside_their_baseline(tmp_path):
-    rows = runs("momentum", [0.9, 0.8]) + runs("LARS, batch 8192", [0.7, 0.8])
-    stored = Report({"2 ranks": report.Part(rows=rows)})
-    (figure,) = report.draw(tmp_path, stored)
-    text = report.text(stored, {figure.stem: figure.name})
-    assert "| momentum | 100 | - | 85.00 % |" in text
-    assert "| LARS, batch 8192 | 100 | - | 75.00 % | -10.00 |" in text
-    assert "](large-batches.png)" in text
-    assert report.draw(tmp_path, Report({"2 ranks": report.Part(rows=rows[:2])})) == []
+@pytest.mark.parametrize(("step", "loss"), [(1, 0.5), (3, 0.5), (2, math.nan)])
+def test_a_recovery_that_repeats_skips_or_ruins_a_step_is_refused(step, loss):
+    first = Row(1, 1, 0.5, 0.5, 0.1, 24, 0.01)
+    faults.check_log([first])
+    with pytest.raises(ProcessError, match="row 2 of the log"):
+        faults.check_log([first, Row(step, 1, loss, 0.5, 0.1, 24, 0.01)])
