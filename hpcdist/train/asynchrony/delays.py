@@ -2,10 +2,7 @@
 
 
 class Delays:
-    """Hooks that tests and benchmarks override to simulate slow or late workers. The defaults do nothing."""
+    """A hook that benchmarks override to simulate slow workers. The default does nothing."""
 
     def step(self, seconds: float) -> None:
         """Optionally delay the worker after a local step that took `seconds`."""
-
-    def join(self) -> None:
-        """Optionally delay a spare rank before it replaces a failed worker."""
