@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
@@ -22,11 +21,11 @@ from hpcdist.errors import AgreedError, ArgumentError, GraphError
 from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
-from hpcdist.mpi.collective_errors import agree_on, format_rank_messages, on_all, raise_together
+from hpcdist.mpi.collective_errors import agree_on, format_rank_messages, gather_if_different, on_all, raise_together
 from hpcdist.schedule.layout import Layout
 from hpcdist.schedule.program import OpKind
 from hpcdist.timeline.chrome import Event
-from hpcdist.transport.mpi import MpiTransport, transport_of
+from hpcdist.transport.mpi import transport_of
 
 
 class GraphPlan:
@@ -135,7 +134,7 @@ def plan_graph(
         return BoundGraph(program, transport, arrays=given, tag=tag, epoch=epoch, accelerator=accelerator)
 
     text, places = on_all(transport.comm, described)
-    _agree_on(transport, text)
+    _require_same_graph(transport.comm, text)
     agree_on(transport.comm, {"placement": places, "epoch": epoch})
     given = on_all(transport.comm, lambda: {key: as_array(array) for key, array in (arrays or {}).items()})
     is_on_device = any(transport.exchange(any(map(accelerator_of, given.values())), "compare their kinds of memory"))
@@ -187,11 +186,9 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
         furthest = [max(before, part, key=lambda candidate: candidate[1])]
 
 
-def _agree_on(transport: MpiTransport, text: str) -> None:
+def _require_same_graph(comm: MPI.Intracomm, text: str) -> None:
     """Raise `ArgumentError` on all ranks if `text`, the printed form of a graph, differs between ranks."""
-    if len(set(transport.exchange(zlib.crc32(text.encode()), "compare graphs"))) == 1:
-        return
-    texts = transport.exchange(text.splitlines(), "exchange their graphs")
+    texts = gather_if_different(comm, text.splitlines(), "graphs")
     for lines in zip_longest(*texts, fillvalue="(end of graph)"):
         if len(set(lines)) > 1:
             raise ArgumentError(f"the ranks have different graphs. {format_rank_messages(lines)}")

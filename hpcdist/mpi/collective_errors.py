@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from xxhash import xxh3_64_digest
@@ -133,13 +134,33 @@ def on_all(comm: MPI.Intracomm, action: Callable[[], T]) -> T:
         AgreedError: On all ranks, if `action` raised on any rank. It is a `DivergedError` or a `StorageError` if
             all failures are of that kind.
     """
-    result, own_error = None, None
+    return on_all_through(partial(_gather_problems, comm), action)
+
+
+def on_all_through(
+    gather: Callable[[str | None], Sequence[str | None]],
+    action: Callable[[], T],
+    prefix: str = "",
+    already_agreed: tuple[type[Exception], ...] = (),
+) -> T:
+    """Do what `on_all` does, for ranks that communicate in another way.
+
+    Args:
+        gather: A collective that takes this rank's problem or None, and returns the input of `raise_together`.
+        action: The function to call.
+        prefix: The start of a failure's message.
+        already_agreed: Exceptions that `action` raises on all ranks at once, so that they need no exchange.
+    """
+    result = own_error = problem = None
     try:
         result = action()
+    except already_agreed:
+        raise
     except Exception as error:
         own_error = error
+        problem = Failure.of(error, f"{prefix}{type(error).__name__}: {error}" if prefix else "")
     try:
-        agree(comm, own_error is None, "" if own_error is None else Failure.of(own_error))
+        raise_together(gather(problem))
     except RuntimeError as agreed:
         raise agreed from own_error
     return result  # type: ignore[return-value]  # it is None only if `action` returns None
@@ -171,9 +192,12 @@ def agree(comm: MPI.Intracomm, ok: bool, message: str, error: type[AgreedError] 
     Raises:
         AgreedError: On all ranks, as an instance of `error` that lists the failed ranks and their messages.
     """
+    raise_together(_gather_problems(comm, None if ok else message), error)
+
+
+def _gather_problems(comm: MPI.Intracomm, problem: str | None) -> list[str | None]:
     with waiting_for_all(comm, "report success or failure"):
-        problems = comm.allgather(None if ok else message)
-    raise_together(problems, error)
+        return comm.allgather(problem)
 
 
 def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedError] = AgreedError) -> None:
@@ -187,11 +211,9 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
     Raises:
         AgreedError: On all ranks, as an instance of `error` that lists the differing values and their ranks.
     """
-    texts = {name: repr(value) for name, value in named.items()}
-    with waiting_for_all(comm, f"compare {', '.join(named)}"):
-        if len(set(comm.allgather(xxh3_64_digest(ascii(texts).encode())))) == 1:  # the values may be long
-            return
-        everywhere = comm.allgather(texts)
+    everywhere = gather_if_different(comm, {name: repr(value) for name, value in named.items()}, ", ".join(named))
+    if not everywhere:
+        return
     different = [
         f"{name} must be the same on all ranks, but {format_rank_messages([given.get(name) for given in everywhere])}"
         for name in everywhere[0]
@@ -199,6 +221,27 @@ def agree_on(comm: MPI.Intracomm, named: dict[str, object], error: type[AgreedEr
     ]
     if different:
         raise error("; ".join(different))
+
+
+def gather_if_different(comm: MPI.Intracomm, value: T, what: str) -> list[T]:
+    """Return every rank's `value`, or [] if all have the same `repr`, in which case only digests are sent. Collective.
+
+    Hang reports read "waits for all ranks to compare <what>".
+    """
+    with waiting_for_all(comm, f"compare {what}"):
+        digests = comm.allgather(xxh3_64_digest(ascii(value).encode()))
+        return [] if len(set(digests)) == 1 else comm.allgather(value)
+
+
+def require_same(what: str, summaries: Sequence[int | str], error: type[AgreedError] = AgreedError) -> None:
+    """Raise `error` for the first rank whose summary of `what` differs from rank 0's. This does not communicate.
+
+    A summary is a checksum, or a text that the message includes. All ranks must pass the same list.
+    """
+    for rank, summary in enumerate(summaries):
+        if summary != summaries[0]:
+            details = f": {summary}" if isinstance(summary, str) else ""
+            raise error(f"{what} must be the same on all ranks, but rank {rank} differs from rank 0{details}")
 
 
 def raise_together(problems: Sequence[str | None], error: type[AgreedError] = AgreedError) -> None:

@@ -28,7 +28,7 @@ from hpcdist.device.ipc_handles import SEEN_BY_MPI
 from hpcdist.device.paths import AWARE
 from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import ENGINE, load
-from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
+from hpcdist.mpi.collective_errors import on_all, on_all_through, raise_together
 from hpcdist.schedule.ir import Schedule
 from hpcdist.transport import Request
 from hpcdist.transport.mpi import MpiTransport
@@ -364,20 +364,13 @@ class Collective:
 
     def _on_all(self, step: Callable[[], None], all_true: Callable[[bool], bool] | None) -> None:
         """Take one step of binding, and raise AgreedError on all ranks if it fails on any. Collective."""
-        failure = None
-        problem = None
-        try:
-            step()
-        except AgreedError:  # all ranks have raised it, so they need no exchange
-            raise
-        except Exception as error:
-            failure = error
-            problem = Failure.of(error, f"the buffers cannot be bound: {type(error).__name__}: {error}")
-        if all_true is None or not all_true(failure is None):
-            try:
-                raise_together(self.transport.exchange(problem, "bind a plan"))
-            except AgreedError as agreed:
-                raise agreed from failure
+
+        def gather(problem: str | None) -> list[str | None]:
+            if all_true and all_true(problem is None):
+                return []
+            return self.transport.exchange(problem, "bind a plan")
+
+        on_all_through(gather, step, "the buffers cannot be bound: ", already_agreed=(AgreedError,))
 
     def plan_for(self, buffer: NDArray, out: NDArray | None) -> Plan:
         """Return this rank's cached plan for `buffer` and `out`, creating it if necessary.
