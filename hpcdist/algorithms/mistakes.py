@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import zip_longest
 from numbers import Integral
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,10 +22,10 @@ import numpy as np
 from hpcdist.errors import ScheduleError
 from hpcdist.schedule.ir import ALLREDUCE, Contract, Rows, Schedule, Step, StoredRows, all_columns
 from hpcdist.schedule.verify import StepError, check_rank_views, verify
+from hpcdist.util.paths import PACKAGE
 from hpcdist.util.text_files import printable_lines
 
-_PACKAGE = f"{Path(__file__).parents[1]}/"
-_LIBRARIES = (_PACKAGE, "<frozen ", *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib", "platlib")))
+_LIBRARIES = (f"{PACKAGE}/", "<frozen ", *(f"{sysconfig.get_path(key)}/" for key in ("stdlib", "purelib", "platlib")))
 
 
 @dataclass(frozen=True)
@@ -54,7 +53,7 @@ class Source:
         return self._moved(code.co_filename, code.co_firstlineno) if code else self
 
     def _moved(self, file: str, line: int) -> Source:
-        return Source(self.subject, file, line) if file and not file.startswith(_PACKAGE) else self
+        return Source(self.subject, file, line) if file and not file.startswith(f"{PACKAGE}/") else self
 
     @property
     def prefix(self) -> str:

@@ -25,7 +25,6 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from importlib.util import resolve_name
 from operator import call, getitem, is_
-from pathlib import Path
 from threading import RLock
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -34,6 +33,7 @@ from weakref import WeakSet
 import numpy as np
 
 from hpcdist.controller.trace import Placed, Sharded
+from hpcdist.util.paths import PACKAGE
 
 MAX_ITEMS = 256  # of a larger container, only the length is compared
 MAX_TOTAL_ITEMS = 2048  # over all containers of one trace
@@ -45,7 +45,7 @@ _REFLECTION = {"vars", "dir", "getattr", "eval", "__dict__", "asdict", "astuple"
 _OPAQUE = {"hpcdist", "logging", "threading", "queue", "concurrent"}  # their objects change without the user's doing
 _INSTALLED = (
     *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib")),
-    *(f"{folder}/" for folder in (*site.getsitepackages(), site.getusersitepackages(), Path(__file__).parents[1])),
+    *(f"{folder}/" for folder in (*site.getsitepackages(), site.getusersitepackages(), PACKAGE)),
 )
 _WRAPPERS: dict[type, tuple[str, ...]] = {
     Placed: ("function",),

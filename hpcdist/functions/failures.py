@@ -21,8 +21,8 @@ from hpcdist.functions.places import is_users_file, place_in
 from hpcdist.mpi.collective_errors import format_ranks, waiting_for_all
 from hpcdist.mpi.comm_cache import ranks_in
 from hpcdist.util.backoff import wait_until
+from hpcdist.util.paths import PACKAGE
 from hpcdist.util.user_code import describe_error
-from hpcdist.util.watchdog import PACKAGE
 
 T = TypeVar("T")
 

@@ -9,10 +9,9 @@ from collections.abc import Iterable
 from functools import cache
 from types import FrameType
 
-from hpcdist.util.paths import GivenPath
+from hpcdist.util.paths import PACKAGE, GivenPath
 
-HPCDIST = os.path.dirname(os.path.dirname(__file__))
-_EXPLICIT = os.path.join(HPCDIST, "explicit.py")
+_EXPLICIT = os.path.join(PACKAGE, "explicit.py")
 _INSTALLED = ("site-packages", "dist-packages")
 
 
@@ -21,7 +20,7 @@ def is_users_file(file: str) -> bool:
     """Return whether `file` is not part of Python, an installed package or hpcdist. `hpcdist.explicit` counts too."""
     if file == _EXPLICIT:
         return True
-    is_library = file.startswith((HPCDIST + os.sep, sysconfig.get_path("stdlib") + os.sep))
+    is_library = file.startswith((PACKAGE + os.sep, sysconfig.get_path("stdlib") + os.sep))
     return file.endswith(".py") and not is_library and {*file.split(os.sep)}.isdisjoint(_INSTALLED)
 
 

@@ -18,7 +18,8 @@ from types import FrameType
 from typing import NamedTuple
 
 from hpcdist.mpi.collective_errors import format_rank_messages
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, current_frames, handled_exception, timeout
+from hpcdist.util.paths import PACKAGE
+from hpcdist.util.watchdog import WATCHDOG, current_frames, handled_exception, timeout
 
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 BATCH = 64  # ranks that are asked at once

@@ -30,9 +30,10 @@ from hpcdist.mpi.collective_errors import format_ranks, on_all
 from hpcdist.util.deadlines import map_within
 from hpcdist.util.launcher_variables import from_launcher, local_size
 from hpcdist.util.listener import Connection, Contact, JsonRequest, Listener, PeerUnresponsive, ask, connect, write
+from hpcdist.util.paths import PACKAGE
 from hpcdist.util.recorder import RECORDER
 from hpcdist.util.shutdown import finish_work
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, action, current_frames, timeout
+from hpcdist.util.watchdog import WATCHDOG, action, current_frames, timeout
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -13,6 +13,8 @@ from functools import cache
 from pathlib import Path, PosixPath
 from typing import Any, ClassVar, Self
 
+PACKAGE = str(Path(__file__).parents[1])  # the folder of hpcdist itself
+
 _prefixes: set[str] = set()  # of the absolute names; no `Path` has their "/./"
 _identities: dict[str, os.stat_result] = {}  # of the folders at which paths start
 

@@ -24,17 +24,16 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
-from pathlib import Path
 from types import FrameType
 from typing import NamedTuple, Protocol
 
 from hpcdist.errors import HUNG
 from hpcdist.util.deadlines import map_within
+from hpcdist.util.paths import PACKAGE
 from hpcdist.util.recorder import RECORDER
 
 logger = logging.getLogger(__name__)
 
-PACKAGE = str(Path(__file__).parents[1])
 DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may delay an abort
 DEADLOCK_POLL_SECONDS = 1.0
 MAX_POLLS_BETWEEN_SEARCHES = 16  # for a deadlock, while a wait lasts

@@ -12,7 +12,8 @@ from typing import Any
 
 import coverage
 
-from hpcdist.functions.places import HPCDIST, is_users_file
+from hpcdist.functions.places import is_users_file
+from hpcdist.util.paths import PACKAGE
 
 ARITHMETIC = ast.BinOp, ast.Constant, ast.Name, ast.operator, ast.Load
 LOGGING = {"print", "debug", "info", "warn", "warning", "error", "Abort", "exit"}
@@ -24,7 +25,7 @@ class UsersCode:
     """The user's files. coverage.py measures them in all threads that start until `stop`."""
 
     def __init__(self) -> None:
-        self._own = HPCDIST + os.sep
+        self._own = PACKAGE + os.sep
         self._coverage = coverage.Coverage(data_file=None, config_file=False, omit=[f"{self._own}*"])
         self._coverage.clear_exclude()
         self._trees: dict[str, ast.Module] = {}

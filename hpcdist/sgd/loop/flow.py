@@ -17,13 +17,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from numbers import Number
-from pathlib import Path
 from types import CodeType
 from typing import Any
 
 from hpcdist.checkpoint.nested import is_tensor
+from hpcdist.util.paths import PACKAGE
 
-LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{Path(__file__).parents[2]}/")
+LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
 WRITERS = re.compile(r"save(z.*|_(?!im|fig).*)?|dumps?|export|to(file|bytes)|write_bytes|create_dataset|log_model")
 READERS = re.compile(r"load(?!s$).*|read.*|from(file|_pretrained)|restore|File")

@@ -43,8 +43,9 @@ from hpcdist.mpi.comm_cache import CommCache, ranks_in
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.library import problem_with_device_memory
 from hpcdist.transport.mpi import MpiTransport
+from hpcdist.util.paths import PACKAGE
 from hpcdist.util.recorder import CallSpans
-from hpcdist.util.watchdog import PACKAGE, WATCHDOG, current_frames
+from hpcdist.util.watchdog import WATCHDOG, current_frames
 
 T = TypeVar("T")
 
