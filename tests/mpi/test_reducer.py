@@ -2,6 +2,7 @@
 
 import itertools
 import tracemalloc
+from functools import partial
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.layers import layers_of
 from hpcdist.sgd.reduction import buckets as bucketing
 from hpcdist.sgd.reduction.buckets import buckets_of
+from hpcdist.sgd.reduction.queue import BucketQueue
 from hpcdist.sgd.reduction.reducer import HOST_SLOTS, Reducer
 
 pytestmark = pytest.mark.mpi
@@ -88,22 +90,6 @@ def test_skipped_layer_counts_as_zeros_and_warns_once(comm):
     reducer.close()
 
 
-@pytest.mark.parametrize("split", [False, True])
-def test_observer_is_notified_of_the_start_and_end_of_each_bucket(comm, split):
-    """This includes buckets that complete immediately or on the progress thread."""
-    heard, parameters = [], np.zeros(SIZE, np.float32) if split else None
-    buckets, how = buckets_of(LAYERS, 4, 1200), [{"algorithm": "ring"}]
-    reducer = Reducer(comm, np.zeros(SIZE, np.float32), buckets, how, parameters, lambda *said: heard.append(said))
-    for _ in range(2):
-        for layer in LAYERS:
-            reducer.ready(layer.name)
-        reducer.wait()
-        for total in reducer.bucket_reducers:
-            assert [ends for each, ends in heard if each is total.plan] == [False, True]
-        heard.clear()
-    reducer.close()
-
-
 def test_ready_rejects_unknown_and_repeated_layers(comm):
     reducer = Reducer(comm, np.zeros(SIZE, np.float32), buckets_of(LAYERS, 4), [{"algorithm": "ring"}])
     with pytest.raises(ValueError, match="unknown layer 'x'; the layers are "):
@@ -128,9 +114,20 @@ class Observed:
         self.parameters = np.zeros_like(self.gradient) if split else None
         self.events = []
         how = [{"algorithm": "ring", "topology": range(comm.size) if spans_nodes else None}]
-        self.reducer = Reducer(comm, self.gradient, buckets_of(MANY, 4, 4), how, self.parameters, self.watch)
+        self.reducer = Reducer(comm, self.gradient, buckets_of(MANY, 4, 4), how, self.parameters)
+        for transfer in self.reducer._reductions + self.reducer._gathers:
+            transfer.run.start = partial(self.start, transfer.run)
+        self.reducer._queue._finish = self.finish
 
-    def watch(self, plan, ends):
+    def start(self, run):
+        self.note(run.plan, ends=False)
+        type(run).start(run)
+
+    def finish(self, transfer):
+        self.note(transfer.run.plan, ends=True)
+        BucketQueue._finish(self.reducer._queue, transfer)
+
+    def note(self, plan, ends):
         signature = plan.collective.signature
         self.events.append((signature.call, str((signature.count - 1001) // 7), ends))
 

@@ -32,7 +32,6 @@ from hpcdist.util.recorder import RECORDER, Kind
 if TYPE_CHECKING:
     from hpcdist.collectives.plan.plan import Plan
 
-Watch = Callable[["Plan", bool], object]  # called with a plan and True on completion, or False at its start
 FIRST_WINDOW = 2  # transfers
 POLLS_PER_STEP = 1  # enough, because the other buckets keep the link busy in between
 
@@ -49,18 +48,14 @@ class BucketQueue:
 
     Args:
         plans: A plan of each bucket.
-        watch: Is told when a transfer starts and completes, possibly in the progress thread.
         waits_in_engine: Whether a wait may block in the oldest plan, instead of polling all that have started.
         one_at_a_time: Whether a transfer starts only after the previous one has completed.
     """
 
-    def __init__(
-        self, plans: Sequence[Plan], watch: Watch | None, waits_in_engine: bool, one_at_a_time: bool = False
-    ) -> None:
+    def __init__(self, plans: Sequence[Plan], waits_in_engine: bool, one_at_a_time: bool = False) -> None:
         self._topologies = {tuple(plan.topology) for plan in plans}
         self._device = plans[0].accelerator if plans else None
         self._spins = bool(self._device) and plans[0].bound.spins
-        self._watch = watch
         self._waits_in_engine = waits_in_engine
         self._most_active = 1 if one_at_a_time else math.inf
         self._lock = Lock()  # held by the thread that starts and polls transfers
@@ -168,8 +163,6 @@ class BucketQueue:
                 return
             self._waiting.popleft()
             self._active[transfer.slot] = transfer
-            if self._watch:
-                self._watch(run.plan, False)
             if is_late:
                 self._start_on_shared_stream(run)
             else:
@@ -189,8 +182,6 @@ class BucketQueue:
         del self._active[transfer.slot]
         self._window += 1
         plan = transfer.run.plan
-        if self._watch:
-            self._watch(plan, True)
         # The steps of a library's plan are unknown, so it keeps the shortest interval.
         if self._pending and not self._device and plan.schedule.steps:
             self._pace.count(len(plan.schedule.steps), plan.payload)
