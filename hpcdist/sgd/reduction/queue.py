@@ -15,6 +15,7 @@ from threading import Lock
 from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
+from hpcdist.collectives.plan.in_order import Overlap
 from hpcdist.collectives.run.progress_thread import (
     AUTO,
     CALLS,
@@ -49,15 +50,15 @@ class BucketQueue:
     Args:
         plans: A plan of each bucket.
         waits_in_engine: Whether a wait may block in the oldest plan, instead of polling all that have started.
-        one_at_a_time: Whether a transfer starts only after the previous one has completed.
+        most_active: The number of transfers that may run at the same time.
     """
 
-    def __init__(self, plans: Sequence[Plan], waits_in_engine: bool, one_at_a_time: bool = False) -> None:
+    def __init__(self, plans: Sequence[Plan], waits_in_engine: bool, most_active: float = math.inf) -> None:
         self._topologies = {tuple(plan.topology) for plan in plans}
         self._device = plans[0].accelerator if plans else None
         self._spins = bool(self._device) and plans[0].bound.spins
         self._waits_in_engine = waits_in_engine
-        self._most_active = 1 if one_at_a_time else math.inf
+        self._most_active = most_active
         self._lock = Lock()  # held by the thread that starts and polls transfers
         self._waiting: deque[tuple[Transfer, Event | None]] = deque()  # each with the end of the GPU's work on it
         self._active: dict[int, Transfer] = {}  # by slot, the oldest first
@@ -243,3 +244,12 @@ class ThreadQueue:
         while self._started:
             self._started[0].wait()
             self._started.popleft()
+
+
+def queue_for(plans: Sequence[Plan], overlap: Overlap, waits_in_order: bool) -> BucketQueue | ThreadQueue:
+    """Return the queue for plans that can overlap in this way. See `BucketQueue` for waits in the engine."""
+    if overlap is Overlap.OWN_THREAD:
+        return ThreadQueue()
+    if overlap is Overlap.CONCURRENT:
+        return BucketQueue(plans, waits_in_engine=waits_in_order)
+    return BucketQueue(plans, waits_in_engine=True, most_active=1)
