@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
@@ -26,29 +27,37 @@ def _children(parents: Sequence[int], labels: Sequence[int]) -> list[list[int]]:
     return [[*leaders.values()] for leaders in firsts]
 
 
+def _nested_domains(domains: tuple[Domains, ...]) -> list[tuple[int, ...]]:
+    """Return the group of each neighbor for each kind of domain, from the finest kind, and last for the whole node."""
+    known = [column for column in zip(*domains, strict=False) if min(column) >= 0]
+    known.sort(key=lambda column: len(set(column)))  # an L3 cache may be smaller or larger than a NUMA node
+    nested = [numbered(zip(*known[:depth], strict=True)) for depth in range(len(known), 0, -1)]
+    return [*nested, (0,) * len(domains)]
+
+
+def _parts(parents: Sequence[int], labels: Sequence[int]) -> tuple[int, ...]:
+    """Cut each group in `parents` into the fewest even parts of at most `RADIX` consecutive groups in `labels`."""
+    part_of = {}
+    for children in _children(parents, labels):
+        count = math.ceil(len(children) / RADIX)
+        for index, first in enumerate(children):
+            part_of[labels[first]] = index * count // len(children)
+    return numbered((parent, part_of[label]) for parent, label in zip(parents, labels, strict=True))
+
+
 @lru_cache(maxsize=64)
 def levels_of(domains: tuple[Domains, ...]) -> Levels:
     """Return the levels of a node whose ranks run in `domains`. A kind of domain counts if all know theirs.
 
-    A level that separates nothing is left out. Groups of more than `RADIX` members get further levels, of consecutive
-    members. An L3 cache may be smaller or larger than a NUMA node.
+    A level that separates nothing is left out. Groups of more than `RADIX` members get further levels.
     """
-    known = (column for column in zip(*domains, strict=False) if min(column) >= 0)
-    kinds = sorted(known, key=lambda column: len(set(column)))
-    whole, below, levels = (0,) * len(domains), tuple(range(len(domains))), []
-    for parents in [*(numbered(zip(*kinds[:depth], strict=True)) for depth in range(len(kinds), 0, -1)), whole]:
-        while (widest := max(map(len, groups := _children(parents, below)))) > RADIX:
-            part = {
-                below[first]: index * -(-len(group) // RADIX) // len(group)
-                for group in groups
-                for index, first in enumerate(group)
-            }
-            below = numbered((parent, part[label]) for parent, label in zip(parents, below, strict=True))
-            levels.append(below)
+    levels = [tuple(range(len(domains)))]
+    for parents in _nested_domains(domains):
+        while (widest := max(map(len, _children(parents, levels[-1])))) > RADIX:
+            levels.append(_parts(parents, levels[-1]))
         if widest > 1:
-            below = parents
-            levels.append(below)
-    return tuple(levels[:-1])
+            levels.append(parents)
+    return tuple(levels[1:-1])  # without the single ranks and the whole node
 
 
 def groups_of(levels: Levels, size: int) -> list[list[list[int]]]:
