@@ -152,9 +152,22 @@ class StepOptions:
 
     def step(self, split: ParallelDegrees, micro_batches: int, seed: int) -> TrainingStep:
         """Return the training step with these options."""
-        shared = StepConfig.__dataclass_fields__.keys() & self.__dataclass_fields__.keys() - {"model", "micro_batches"}
-        settings = {name: getattr(self, name) for name in shared}
-        return TrainingStep(self.language_model, split, micro_batches=micro_batches, seed=seed, **settings)
+        return TrainingStep(
+            self.language_model,
+            split,
+            schedule=self.schedule,
+            micro_batches=micro_batches,
+            skew=self.skew,
+            seed=seed,
+            sequences=self.sequences,
+            recompute=self.recompute,
+            overlap=self.overlap,
+            fp8=self.fp8,
+            shard_optimizer=self.shard_optimizer,
+            align=self.align,
+            tensor_overlap=self.tensor_overlap,
+            bf16_gradients=self.bf16_gradients,
+        )
 
     def degrees(self, gpus: int | None) -> ParallelDegrees:
         """Return the parallelism degrees. The number of GPUs, if given, determines the data-parallel one."""
@@ -224,7 +237,9 @@ def simulate_step(asked: StepOptions, gpus: int | None, place: ClusterOptions, g
         "layers_per_stage": [*map(len, step.layers)],
         "warnings": warnings + given.without_effect(reasons),
     }
-    degrees = " x ".join(map(str, (split.copies, split.ranks, split.sharers, split.tensor)[: 3 + (split.tensor > 1)]))
+    degrees = f"{split.copies} x {split.ranks} x {split.sharers}"
+    if split.tensor > 1:
+        degrees += f" x {split.tensor}"
     return SimulationResult(f"{asked.model}, {step.schedule}, {degrees} GPUs", outcome.seconds, outcome, more)
 
 
@@ -251,11 +266,8 @@ def step_figures(
 def describe_model(figures: dict[str, Any]) -> str:
     """Return a line with the size of the model and of the batch."""
     total, active = figures["parameters"], figures["active_parameters"]
-    return (
-        f"Model: {total:,} parameters"
-        + f" ({active:,} active)" * (active < total)
-        + f"; global batch: {figures['global_batch']:,} x {figures['sequence_length']:,} tokens"
-    )
+    size = f"{total:,} parameters ({active:,} active)" if active < total else f"{total:,} parameters"
+    return f"Model: {size}; global batch: {figures['global_batch']:,} x {figures['sequence_length']:,} tokens"
 
 
 def _memory_warnings(step: StepConfig, peak: memory.Memory, capacity: float, margin: float) -> list[str]:
