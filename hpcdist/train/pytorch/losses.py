@@ -48,6 +48,7 @@ ELEMENT_LOSSES = (
 SELECTIONS = (Tensor.__getitem__, Tensor.masked_select, torch.masked_select)
 NAN_MEANS = (Tensor.nanmean, torch.nanmean)
 DIVISIONS = (Tensor.div, Tensor.__truediv__, torch.div)
+AVERAGING = (*SELECTIONS, *NAN_MEANS, *DIVISIONS)  # a mean that the user writes out calls one of these
 VARYING = (
     "warning: the loss seems to be a mean over a varying number of targets per sample, so training depends on the "
     "numbers of ranks and micro-batches; return (mean, count) from --loss FILE.py:FUNCTION"
@@ -82,7 +83,7 @@ class Denominators(TorchFunctionMode):
 
     Attributes:
         one_class: The error for a cross-entropy of a single class, if one was computed.
-        divisor: The size of the last selection by a mask, or the last scalar divisor on the CPU, or None.
+        divisor: The last result of `_divisor_of`. It decides only the warning `VARYING`, never a weight.
     """
 
     def __init__(self) -> None:
@@ -102,12 +103,8 @@ class Denominators(TorchFunctionMode):
                 self.one_class = TargetError.of(args[0], args[1], ONE_CLASS)
         elif function in ELEMENT_LOSSES:
             self._found.append(args[1].numel())
-        elif function in SELECTIONS and len(args) > 1 and getattr(args[1], "dtype", None) is torch.bool:
-            self.divisor = result.numel()
-        elif function in NAN_MEANS and not result.ndim and args and result.is_cpu:
-            self.divisor = (~args[0].isnan()).sum().item()
-        elif function in DIVISIONS and len(args) > 1 and _is_plain_scalar(args[1]) and not result.ndim:
-            self.divisor = args[1].item()
+        elif function in AVERAGING and (divisor := _divisor_of(function, args, result)) is not None:
+            self.divisor = divisor
         return result
 
     @property
@@ -118,6 +115,16 @@ class Denominators(TorchFunctionMode):
     def weight(self, samples: int) -> Number:
         """Return the largest denominator, or the number of `samples` if no such function was called."""
         return reduce(_larger, self._found) if self._found else samples
+
+
+def _divisor_of(function: Callable[..., Any], args: Sequence[Any], result: Any) -> float | None:
+    """Return the number of values that a call in `AVERAGING` selects or divides by, unless only a GPU knows it."""
+    operand = args[1] if len(args) > 1 else None
+    if function in SELECTIONS:
+        return result.numel() if getattr(operand, "dtype", None) is torch.bool else None
+    if function in NAN_MEANS:
+        return (~args[0].isnan()).sum().item() if not result.ndim and args and result.is_cpu else None
+    return args[1].item() if _is_plain_scalar(operand) and not result.ndim else None
 
 
 def _is_plain_scalar(value: object) -> bool:
@@ -333,8 +340,10 @@ class Criterion:
         """Return whether the loss, which is weighted by samples, has a divisor that is not proportional to them."""
         if self._counts_targets or not torch.is_grad_enabled():
             return False
-        if denominators.has_found or denominators.divisor is None:
-            return denominators.has_found
+        if denominators.has_found:  # the trial saw no such call
+            return True
+        if denominators.divisor is None:
+            return False
         self._first_divisor = self._first_divisor or (denominators.divisor, samples)
         first, first_samples = self._first_divisor
         is_proportional = math.isclose(denominators.divisor * first_samples, first * samples, rel_tol=1e-3)
