@@ -1,4 +1,8 @@
-"""Find the MPI calls in running code, on whichever communicator, without standing between the code and mpi4py."""
+"""Find the MPI calls in running code, on whichever communicator, without standing between the code and mpi4py.
+
+No stand-in sees a call on `MPI.COMM_WORLD`, and mpi4py's methods can be neither replaced nor traced. So this module
+maps a frame's current instruction to its source, and evaluates the callee and the arguments that contain no call.
+"""
 
 from __future__ import annotations
 
@@ -101,6 +105,16 @@ def polling_loop_at(innermost: FrameType) -> tuple[int, range] | None:
     return None
 
 
+def _report(call: ast.Call, frame: FrameType, observers: tuple[Observer, ...]) -> None:
+    """Call the `observers` if `frame` is about to make a `call` of mpi4py or hpcdist."""
+    callee = _value_of(call.func, frame)
+    if _package_of(callee) in ("mpi4py", "hpcdist"):
+        nodes = [*call.args, *(keyword.value for keyword in call.keywords)]
+        operands = [getattr(callee, "__self__", None), *(_value_of(node, frame) for node in nodes)]
+        for observe in observers:
+            observe(frame, getattr(callee, "__name__", ""), operands)
+
+
 @contextmanager
 def before_mpi_calls(observe: Observer) -> Iterator[None]:
     """Trace the user's files in this thread, which is slow, and call `observe` before they call mpi4py or hpcdist.
@@ -118,16 +132,12 @@ def before_mpi_calls(observe: Observer) -> Iterator[None]:
             sys.settrace(before)
         frame.f_trace_opcodes = True
         if event == "opcode" and (call := _call_at(frame)):
-            callee = _value_of(call.func, frame)
-            if _package_of(callee) in ("mpi4py", "hpcdist"):
-                arguments = [_value_of(node, frame) for node in (*call.args, *(each.value for each in call.keywords))]
-                for each in (*outer, observe):
-                    each(frame, getattr(callee, "__name__", ""), [getattr(callee, "__self__", None), *arguments])
+            _report(call, frame, observers)
         return trace
 
     before = sys.gettrace()
     outer = _TRACING.observers
-    _TRACING.observers = (*outer, observe)
+    observers = _TRACING.observers = (*outer, observe)
     sys._getframe().f_trace_opcodes = True  # or else Python 3.12 reports no instructions
     sys.settrace(trace)
     try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import cache
+from types import FrameType
 from typing import Any, Self
 
 import numpy as np
@@ -70,13 +71,18 @@ def _intercepted(cls: type[StandIn], call: Call) -> Callable[..., Any]:
     return method
 
 
+def _is_hpcdist(caller: FrameType) -> bool:
+    """Return whether hpcdist derives a communicator for its own messages, which must not count as the function's."""
+    return str(caller.f_globals.get("__name__")).startswith("hpcdist.")
+
+
 def _deriving(name: str) -> Callable[..., Any]:
     def method(comm: StandIn, *arguments: Any, **keywords: Any) -> Any:
         result = getattr(MPI.Intracomm, name)(comm, *arguments, **keywords)
         if isinstance(result, tuple):  # mpi4py has chosen the class, and MPI may still write the handle
             result[0].__dict__.update(vars(comm))
             return result
-        if sys._getframe(1).f_globals.get("__name__", "").startswith("hpcdist."):  # for a collective's own messages
+        if _is_hpcdist(sys._getframe(1)):
             return MPI.Intracomm(result)
         derived = _combined(type(comm), type(result))(result)
         vars(derived).update(vars(comm))
