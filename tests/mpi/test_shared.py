@@ -12,6 +12,7 @@ from support.buffers import bits, bits_of_numbers, check, distinct, in_order, sp
 
 import hpcdist
 from hpcdist import algorithms
+from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.collectives.call import blocking
 from hpcdist.collectives.choose.situation import LEAST_WITHOUT_FLAGS
 from hpcdist.errors import ArgumentError
@@ -319,7 +320,7 @@ def test_blocking_calls_recheck_array_placement_every_time(comm, waiting, monkey
             hpcdist.allreduce(comm, buffer)
             np.testing.assert_array_equal(buffer, values.sum(axis=0))
     (zero_copy,) = blocking.calls_of(comm).plans.collectives.values()
-    assert (zero_copy.shared, zero_copy.decision.bounced) == (True, False)
+    assert (is_shared(zero_copy.signature.algorithm), zero_copy.decision.bounced) == (True, False)
     if waiting == "messages":
         with pytest.raises(ArgumentError) as raised:
             hpcdist.allreduce(comm, different, algorithm="shared")

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms import ONE_KERNEL
 from hpcdist.algorithms.table import Trait, family_of
-from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.collectives.choose.decision import Decision, chosen_schedule
 from hpcdist.collectives.run.ending import complete_runs_at_exit
 from hpcdist.collectives.run.host.plans import HostPlans
@@ -301,7 +300,6 @@ class Collective:
         self.decision = decision
         self.signature = decision.signature
         algorithm = self.signature.algorithm
-        self.shared = is_shared(algorithm)
         if Trait.FOREIGN in family_of(algorithm).traits:
             self.schedule = Schedule(algorithm, transport.size, chunks=1, steps=())
         else:
