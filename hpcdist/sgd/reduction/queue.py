@@ -15,6 +15,7 @@ from threading import Lock
 from time import perf_counter
 from typing import TYPE_CHECKING, NamedTuple
 
+from hpcdist.collectives.plan.in_order import Overlap
 from hpcdist.collectives.run.progress_thread import (
     AUTO,
     CALLS,
@@ -32,7 +33,6 @@ from hpcdist.util.recorder import RECORDER, Kind
 if TYPE_CHECKING:
     from hpcdist.collectives.plan.plan import Plan
 
-Watch = Callable[["Plan", bool], object]  # called with a plan and True on completion, or False at its start
 FIRST_WINDOW = 2  # transfers
 POLLS_PER_STEP = 1  # enough, because the other buckets keep the link busy in between
 
@@ -49,20 +49,16 @@ class BucketQueue:
 
     Args:
         plans: A plan of each bucket.
-        watch: Is told when a transfer starts and completes, possibly in the progress thread.
         waits_in_engine: Whether a wait may block in the oldest plan, instead of polling all that have started.
-        one_at_a_time: Whether a transfer starts only after the previous one has completed.
+        most_active: The number of transfers that may run at the same time.
     """
 
-    def __init__(
-        self, plans: Sequence[Plan], watch: Watch | None, waits_in_engine: bool, one_at_a_time: bool = False
-    ) -> None:
+    def __init__(self, plans: Sequence[Plan], waits_in_engine: bool, most_active: float = math.inf) -> None:
         self._topologies = {tuple(plan.topology) for plan in plans}
         self._device = plans[0].accelerator if plans else None
         self._spins = bool(self._device) and plans[0].bound.spins
-        self._watch = watch
         self._waits_in_engine = waits_in_engine
-        self._most_active = 1 if one_at_a_time else math.inf
+        self._most_active = most_active
         self._lock = Lock()  # held by the thread that starts and polls transfers
         self._waiting: deque[tuple[Transfer, Event | None]] = deque()  # each with the end of the GPU's work on it
         self._active: dict[int, Transfer] = {}  # by slot, the oldest first
@@ -168,8 +164,6 @@ class BucketQueue:
                 return
             self._waiting.popleft()
             self._active[transfer.slot] = transfer
-            if self._watch:
-                self._watch(run.plan, False)
             if is_late:
                 self._start_on_shared_stream(run)
             else:
@@ -189,8 +183,6 @@ class BucketQueue:
         del self._active[transfer.slot]
         self._window += 1
         plan = transfer.run.plan
-        if self._watch:
-            self._watch(plan, True)
         # The steps of a library's plan are unknown, so it keeps the shortest interval.
         if self._pending and not self._device and plan.schedule.steps:
             self._pace.count(len(plan.schedule.steps), plan.payload)
@@ -252,3 +244,12 @@ class ThreadQueue:
         while self._started:
             self._started[0].wait()
             self._started.popleft()
+
+
+def queue_for(plans: Sequence[Plan], overlap: Overlap, waits_in_order: bool) -> BucketQueue | ThreadQueue:
+    """Return the queue for plans that can overlap in this way. See `BucketQueue` for waits in the engine."""
+    if overlap is Overlap.OWN_THREAD:
+        return ThreadQueue()
+    if overlap is Overlap.CONCURRENT:
+        return BucketQueue(plans, waits_in_engine=waits_in_order)
+    return BucketQueue(plans, waits_in_engine=True, most_active=1)
