@@ -14,13 +14,12 @@ from pathlib import Path
 
 import psutil
 import pytest
+from support.crash import chain, job
+from support.crash.job import log
 from support.matrix import WHOLE
 
 from hpcdist.checkpoint import committed, inspect
 from hpcdist.kernels.extension import SWITCH
-from hpcdist.tools.bench.crash import chain, job
-from hpcdist.tools.bench.crash.job import log
-from hpcdist.tools.bench.crash.record import CrashSection
 
 pytestmark = [pytest.mark.long, pytest.mark.digits]
 
@@ -139,8 +138,7 @@ def test_killed_run_resumes_from_its_newest_checkpoint_with_identical_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(SWITCH, "0")
-    part = CrashSection(config={"trials": TRIALS, "seed": 0})
-    chain.run(part, job.Job(RANKS, RANKS, tmp_path))
-    assert part.problems() == []
-    assert len(part.rows) == TRIALS
-    assert part.complete
+    outcome = chain.run(job.Job(RANKS, RANKS, tmp_path), TRIALS)
+    assert outcome.problems() == []
+    assert len(outcome.trials) == TRIALS
+    assert outcome.complete

@@ -2,21 +2,37 @@
 
 import json
 import os
+import random
 import subprocess
 import sys
 import time
 
 import pytest
 from click.testing import CliRunner
+from support.crash.job import log
 
+from hpcdist import algorithms
 from hpcdist.cli.main import main
 from hpcdist.faults.injection.command import run_with_faults
-from hpcdist.faults.injection.injector import ranks_of
+from hpcdist.faults.injection.injector import KILL, ranks_of
 from hpcdist.launch.launcher import find
-from hpcdist.tools.bench.crash.job import log
-from hpcdist.tools.bench.faults.report import losses
 
 pytestmark = pytest.mark.limit(300)
+
+
+def losses(seed):
+    """Return random all-reduces that each lose one or two of 8 ranks, and the two ranks that survive them."""
+    draw = random.Random(seed)
+    names = [name for name in algorithms.ALLREDUCE if name != "hierarchical"]
+    left, calls = [*range(8)], []
+    while len(left) > 2:
+        name = draw.choice(names)
+        steps = len(algorithms.allreduce(name, len(left)).steps)
+        lost = draw.sample(left, min(draw.choice([1, 1, 2]), len(left) - 2))
+        events = {lost[0]: (KILL, draw.randrange(steps + 1)), **dict.fromkeys(lost[1:], (KILL, -1))}
+        calls.append({"algorithm": name, "events": events})
+        left = [rank for rank in left if rank not in lost]
+    return calls, left
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import time
 from pathlib import Path
 
 import pytest
+from support.crash.job import log
 
 from hpcdist.checkpoint import committed, inspect, read
 from hpcdist.faults.injection.injector import ranks_of
-from hpcdist.tools.bench.crash.job import log
 
 DATA = Path("/usr/share/datasets/fashion-mnist")
 HPCDIST = [sys.executable, "-m", "hpcdist"]

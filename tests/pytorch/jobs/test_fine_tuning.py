@@ -6,9 +6,9 @@ import sys
 import time
 
 import pytest
+from support.crash.job import log
 
 from hpcdist.faults.injection.injector import ranks_of
-from hpcdist.tools.bench.crash.job import log
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(1200)]
 

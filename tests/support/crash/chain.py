@@ -7,27 +7,15 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from time import monotonic
 from typing import TypeVar
 
 import psutil
-from hpcdist.tools.bench.crash import job
-from hpcdist.tools.bench.crash.job import (
-    EVERY,
-    KEEP,
-    PATIENCE,
-    Job,
-    JobError,
-    Reference,
-    log,
-    read_output,
-    resumed_from,
-)
-from hpcdist.tools.bench.crash.record import DRAFTS, CrashSection, Trial, leftovers, stage
 
 from hpcdist.checkpoint.reader import DamagedCheckpoint, committed, inspect
+from support.crash import job
+from support.crash.job import EVERY, KEEP, PATIENCE, Job, JobError, Reference, log, read_output, resumed_from
 
 T = TypeVar("T")
 
@@ -39,6 +27,7 @@ REMOVING = 0.002  # maximum seconds from a commit to the kill
 FARTHEST = 5 * EVERY  # maximum number of steps between two kills
 SOON = 20.0  # seconds within which ranks must exit after losing their launcher
 POLL_INTERVAL = 0.0005  # polling interval in seconds
+DRAFTS = "step-*.tmp-*"  # checkpoint directories that are being written or deleted
 
 
 @dataclass(frozen=True)
@@ -148,47 +137,81 @@ class Attempt:
         return alive
 
 
+@dataclass
+class Trial:
+    """What one kill has left behind.
+
+    Attributes:
+        number: Together with the seed, it determines which process is killed, and when.
+        victim: Process that was killed, one of `VICTIMS`.
+        newest: Step of the newest committed checkpoint, or 0.
+        orphans: Whether ranks were still running while the files were checked.
+        wrong: A message for each checkpoint or log that is unreadable or differs from the reference run.
+        resumed: Step that the next launch resumed from (0 for a fresh start), or None if that launch was killed before
+            reporting it.
+    """
+
+    number: int
+    victim: str
+    newest: int
+    orphans: bool = False
+    wrong: list[str] = field(default_factory=list)
+    resumed: int | None = None
+
+    def problems(self) -> list[str]:
+        """Return a message for each failed check of this trial."""
+        found = [*self.wrong]
+        # Orphaned ranks may have committed a newer checkpoint in the meantime.
+        if self.resumed is not None and (self.resumed < self.newest if self.orphans else self.resumed != self.newest):
+            found.append(f"resumed from step {self.resumed}, but the newest was step {self.newest}")
+        return [f"trial {self.number}, {self.victim}: {what}" for what in found]
+
+
+@dataclass
+class Outcome:
+    """The trials of a crash test, its other failed checks, and the number of runs that completed correctly."""
+
+    trials: list[Trial] = field(default_factory=list)
+    wrong: list[str] = field(default_factory=list)
+    complete: int = 0
+
+    def problems(self) -> list[str]:
+        """Return a message for each failed check."""
+        return [*self.wrong, *(problem for trial in self.trials for problem in trial.problems())]
+
+
 def examine(number: int, choice: Choice, attempt: Attempt, reference: Reference) -> Trial:
     """Compare the log and checkpoints of a killed training run with those of an uninterrupted run (`reference`)."""
-    directory = attempt.out / "checkpoints"
     orphans = not attempt.ended()
-    rows, drafts, paths = log(attempt.out), leftovers(directory), committed(directory)
-    steps = [int(path.name.removeprefix("step-")) for path in paths]
-    in_progress = stage(drafts, max(steps, default=0))
-    trial = Trial(number, choice.victim, choice.trigger, in_progress, len(rows), steps, orphans=orphans)
-    trial.log_differs = rows != reference.log[: len(rows)]
+    rows, paths = log(attempt.out), committed(attempt.out / "checkpoints")
+    newest = max((int(path.name.removeprefix("step-")) for path in paths), default=0)
+    trial = Trial(number, choice.victim, newest, orphans)
+    if rows != reference.log[: len(rows)]:
+        trial.wrong.append("the log differs from the reference run")
     for path in paths:
-        _compare(path, reference, trial)
+        try:
+            if not reference.agrees_with(inspect(path)):
+                trial.wrong.append(f"{path.name} differs from the reference run")
+        except (DamagedCheckpoint, FileNotFoundError) as error:
+            if path.exists() or not orphans:  # an orphaned rank may have just pruned an old checkpoint
+                trial.wrong.append(f"unreadable: {error}")
     return trial
-
-
-def _compare(path: Path, reference: Reference, trial: Trial) -> None:
-    """Record in `trial` if the checkpoint at `path` is unreadable or differs from that of the uninterrupted run."""
-    try:
-        if not reference.agrees_with(inspect(path)):
-            trial.different.append(path.name)
-    except (DamagedCheckpoint, FileNotFoundError) as error:
-        if path.exists() or not trial.orphans:  # an orphaned rank may have just pruned an old checkpoint
-            trial.unreadable.append(str(error))
 
 
 class Chain:
     """One training run in the directory `out`, which is killed and resumed until it completes.
 
-    The result of each kill is appended to the report section `part`.
+    The result of each kill is appended to `outcome`.
     """
 
-    def __init__(self, job: Job, reference: Reference, out: Path, part: CrashSection) -> None:
-        self.job, self.reference, self.out, self.part = job, reference, out, part
+    def __init__(self, job: Job, reference: Reference, out: Path, outcome: Outcome) -> None:
+        self.job, self.reference, self.out, self.outcome = job, reference, out, outcome
         self._orphans: list[Attempt] = []
 
-    def run(self, numbers: range, seed: int) -> int:
+    def run(self, numbers: range, seed: int) -> None:
         """Kill and resume the training run once per trial number in `numbers`, then let it finish and verify it.
 
         The remaining trials are left out once the training run is nearly complete.
-
-        Returns:
-            The number of trials performed.
 
         Raises:
             JobError: The training job failed on its own, not because of a deliberate kill.
@@ -204,7 +227,6 @@ class Chain:
         self.job.finish(self.out)
         self._note_resumed(read_output(self.out)[output_length:], started=True)
         self._check_end()
-        return done
 
     def _trial(self, number: int, chance: random.Random) -> None:
         choice = Choice.of(number, chance)
@@ -216,7 +238,7 @@ class Chain:
             self._end(attempt, choice)
             output = read_output(self.out)[before:]
             self._note_resumed(output, started="parameters on" in output)
-        self.part.rows.append(examine(number, choice, attempt, self.reference))
+        self.outcome.trials.append(examine(number, choice, attempt, self.reference))
 
     def _end(self, attempt: Attempt, choice: Choice) -> None:
         """Clean up after a kill: wait for the ranks to exit, and report an error if they do not.
@@ -227,14 +249,14 @@ class Chain:
         if choice.victim == job.LAUNCHER:
             self._orphans.append(attempt)
         elif attempt.wait_for_end():
-            self.part.wrong.append(f"ranks kept running long after {choice.victim} was killed")
+            self.outcome.wrong.append(f"ranks kept running long after {choice.victim} was killed")
 
     def _note_resumed(self, output: str, started: bool) -> None:
         """Record in the previous kill's result which step training resumed from, parsed from the output `output`.
 
         If training `started` but reported no resume, the step is 0.
         """
-        before: Trial | None = self.part.rows[-1] if self.part.rows else None
+        before: Trial | None = self.outcome.trials[-1] if self.outcome.trials else None
         if before and before.resumed is None:
             step = resumed_from(output)
             before.resumed = 0 if step is None and started else step
@@ -247,8 +269,8 @@ class Chain:
         if log(self.out) != self.reference.log:
             wrong.append("the log of a completed run differs from the reference run")
         wrong += self._wrong_checkpoints()
-        self.part.wrong += wrong
-        self.part.complete += not wrong
+        self.outcome.wrong += wrong
+        self.outcome.complete += not wrong
         shutil.rmtree(self.out)
 
     def _wrong_checkpoints(self) -> list[str]:
@@ -268,26 +290,15 @@ class Chain:
         return wrong
 
 
-def run(part: CrashSection, job: Job, written: Callable[[], None] = lambda: None) -> None:
-    """Run the crash test: kill and resume training runs until `part.config["trials"]` kills have been checked.
-
-    Args:
-        part: Report section that receives the results.
-        job: Training job to kill.
-        written: Called after each completed training run.
+def run(job: Job, trials: int, seed: int = 0) -> Outcome:
+    """Kill and resume training runs until `trials` kills have been checked.
 
     Raises:
         JobError: The training job failed on its own, not because of a deliberate kill.
     """
-    began = monotonic()
-    trials, number = part.config["trials"], 0
-    try:
-        reference = Reference.of(job, job.folder / "uninterrupted")
-        while len(part.rows) < trials:
-            chain = Chain(job, reference, job.folder / f"run-{number}", part)
-            chain.run(range(len(part.rows), trials), part.config["seed"])
-            number += 1
-            part.seconds = monotonic() - began
-            written()
-    finally:
-        part.seconds = monotonic() - began
+    reference = Reference.of(job, job.folder / "uninterrupted")
+    outcome, number = Outcome(), 0
+    while len(outcome.trials) < trials:
+        Chain(job, reference, job.folder / f"run-{number}", outcome).run(range(len(outcome.trials), trials), seed)
+        number += 1
+    return outcome

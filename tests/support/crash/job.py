@@ -11,7 +11,6 @@ import random
 import re
 import signal
 import subprocess
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,10 +20,6 @@ import psutil
 from hpcdist.checkpoint.layout import digest
 from hpcdist.checkpoint.reader import Checkpoint, committed, inspect, read
 from hpcdist.faults.injection.injector import ranks_of
-from hpcdist.optim.choice import OPTIMIZERS
-from hpcdist.optim.policy import POLICIES
-from hpcdist.optim.precision import TYPES
-from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process
 from hpcdist.train.output.log import TIMES
 
@@ -34,23 +29,6 @@ KEEP, ALL = 3, 10_000
 PATIENCE = 600.0  # timeout in seconds, generous enough for a loaded machine
 
 _RESUMED = re.compile(r"resumed from .* after (\d+) of \d+ steps")
-
-
-def each_setting() -> Iterator[tuple[str, ...]]:
-    """Yield sets of `hpcdist train` flags that cover every optimizer, learning-rate policy, precision and codec.
-
-    The sets also vary optimizer sharding and gradient accumulation. The last set enables the shadow rank, an extra rank
-    that receives the reduced gradients and writes the checkpoints.
-    """
-    for number in range(max(map(len, (OPTIMIZERS, POLICIES, TYPES)))):
-        optimizer, policy, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, POLICIES, TYPES))
-        split = ("--shard-optimizer",) if number % 2 else ()
-        parts = ("--accumulate", "2") if number % 4 > 1 else ()
-        yield ("--optimizer", optimizer, "--lr-schedule", policy, "--precision", precision, *split, *parts)
-    for number, codec in enumerate(METHODS):
-        optimizer, precision = ([*names][number % len(names)] for names in (OPTIMIZERS, TYPES))
-        yield ("--codec", codec, "--optimizer", optimizer, "--precision", precision)
-    yield ("--shadow",)
 
 
 class JobError(RuntimeError):
