@@ -36,21 +36,28 @@ THIS_PYTHON = Peer("this environment", Path(sys.executable), "")
 
 
 def measure_on(
-    report: Report, measure: Measure, ranks: Iterable[int], hosts: Iterable[int] = (), rate: int = 0, **network: Any
+    report: Report,
+    measure: Measure,
+    ranks: Iterable[int],
+    hosts: Iterable[int] = (),
+    rate: int = 0,
+    peer: Peer = THIS_PYTHON,
+    **network: Any,
 ) -> None:
     """Add a section for each number of local `ranks` and of virtual `hosts`, whose links have `rate` bit/s.
 
-    Under `srun` or `mpirun`, measure on the ranks that they have started instead, and exit.
+    The jobs run in the environment `peer`. Under `srun` or `mpirun`, measure on the ranks that they have started
+    instead, and exit.
     """
     launcher = started(os.environ)
     if launcher and launcher.processes > 1:
         _measure_on_world(report, measure, f"{launcher.processes} ranks of {launcher.launcher}")
         return
     for count in filter(None, ranks):
-        report.add(plural(count, "rank"), rows_of(measure, count))
+        report.add(plural(count, "rank"), rows_of(measure, count, peer=peer))
     for count in filter(None, hosts):
         links = reported(ValueError)(plan.network)(count, rate, **network)
-        report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links))
+        report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links, peer))
 
 
 def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
@@ -67,10 +74,10 @@ def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
     run_on_world(work)
 
 
-def rows_on_hosts(measure: Measure, links: plan.Network) -> Iterator[Row]:
+def rows_on_hosts(measure: Measure, links: plan.Network, peer: Peer = THIS_PYTHON) -> Iterator[Row]:
     """Yield the rows of a job with one rank on each host of a temporary virtual cluster."""
     with cluster(f"bench{os.getpid()}", links) as place:
-        yield from rows_of(measure, len(links.hosts), place.ranks)
+        yield from rows_of(measure, len(links.hosts), place.ranks, peer)
 
 
 def rows_of(
