@@ -2,6 +2,8 @@
 
 from datetime import datetime
 
+import pytest
+
 from hpcdist.util.sampling import Spread, now, order
 
 
@@ -18,3 +20,12 @@ def test_a_spread_is_the_median_and_the_middle_80_percent():
 
 def test_a_timestamp_has_a_time_zone():
     assert datetime.fromisoformat(now()).tzinfo is not None
+
+
+def test_ratios_are_paired_by_round_before_the_median():
+    assert Spread.paired([1.0, 2.0, 9.0], [2.0, 20.0, 10.0]).median == 0.5
+
+
+def test_round_lists_of_different_length_are_rejected():
+    with pytest.raises(ValueError, match="shorter"):
+        Spread.paired([1.0, 2.0], [1.0])
