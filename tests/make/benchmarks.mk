@@ -70,14 +70,13 @@ bench-llama-pipeline: $(TORCH)/.transformers
 
 BENCH_STEP = $(HPCDIST) bench backend --torch $(TORCH)/bin/python --rounds 4 --out results/trainer
 bench-step: $(STAMP) $(TORCH)/.transformers traffic-control
-	$(BENCH_STEP) --hosts 0 --only trainer
-	$(BENCH_STEP) --ranks 0 --hosts 2 --only trainer --only sharded --only training
+	$(BENCH_STEP) --only trainer,long-steps
+	$(BENCH_STEP) --ranks 0 --hosts 2 --only training,trainer,long-steps,sharded
 	PYTHONPATH=tests $(TORCH)/bin/python -m soak.training_memory --out results/trainer/memory.md
 
 SCRATCH ?= .
 bench-checkpoints: $(STAMP) $(TORCH)/.installed
-	$(HPCDIST) bench checkpoints --ranks 2 --sizes 64MiB,512MiB --rounds 5 --seconds 150 --torch $(TORCH)/bin/python \
-	    --scratch $(SCRATCH)
+	$(HPCDIST) bench checkpoints --ranks 2 --sizes 64MiB,512MiB --rounds 5 --torch $(TORCH)/bin/python --scratch $(SCRATCH)
 
 # Every all-reduce benchmark with its defaults. BENCH_SECONDS is the approximate time for their measurements.
 BENCH_SECONDS ?=
@@ -90,7 +89,7 @@ bench-dropin: $(OUTSIDE)/.installed
 	PYTHONPATH=tests $(OUTSIDE)/bin/python -m soak.dropin_speed --pairs $(PAIRS) --out results/dropin/programs.md
 
 bench-backend: $(STAMP) $(TORCH)/.transformers
-	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --hosts 0 --rounds 5
+	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only calls,decoding,training --rounds 5
 
 # The tables of docs/methods.md.
 METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \

@@ -5,31 +5,31 @@ import sys
 import tempfile
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import click
 import psutil
 
-import hpcdist
-from hpcdist.tools.bench.harness.report import ratio
+from hpcdist.sweep.timing import whole_jobs
+from hpcdist.tools.bench import distilgpt2
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, output_tail
-from hpcdist.util.sampling import Spread, order
+from hpcdist.tools.bench.harness.report import ratio
+from hpcdist.util.sampling import Spread
 from soak import reports
 
 RANKS = 2
 STEPS = 3
 INTERVAL = 0.05  # seconds between samples
-MODEL = Path(hpcdist.__file__).parent / "tools" / "bench" / "standalone" / "distilgpt2.py"
+MODEL = distilgpt2.__file__
 TRAIN = (
     f"run -n {RANKS} -- hpcdist train --model {MODEL}:model --data {MODEL}:short_steps --batch {2 * RANKS} "
     f"--epochs {STEPS} --optimizer adamw --learning-rate 1e-5 --weight-decay 0.01 --warmup 0 --lr-schedule constant"
 )
 DDP = f"""
-import mpi4py
-mpi4py.rc.initialize = False
 import torch
 import torch.distributed as dist
-from hpcdist.tools.bench.standalone import distilgpt2
+from hpcdist.tools.bench import distilgpt2
 
 dist.init_process_group("gloo")
 samples = distilgpt2.short_steps()[0][dist.get_rank() :: {RANKS}]
@@ -94,12 +94,10 @@ def peak_per_rank(side):
 @click.option("--out", type=Path, required=True)
 def main(pairs, out):
     lines = reports.heading("Peak memory of training", "make bench-step")
-    peaks = {side: [] for side in COMMANDS}
-    for pair in range(pairs):
-        for side in order(list(COMMANDS), pair):
-            peaks[side].append(peak_per_rank(side))
+    jobs = whole_jobs({side: partial(peak_per_rank, side) for side in COMMANDS}, pairs)
+    peaks = {side: [peak for _, peak in results] for side, results in jobs.items()}
     medians = [f"{Spread.of(peaks[side]).median:,.0f}" for side in COMMANDS]
-    row = [pairs, *medians, ratio(Spread.paired(peaks["hpcdist"], peaks["DDP"]))]
+    row = [pairs, *medians, ratio(peaks["hpcdist"], peaks["DDP"])["text"]]
     lines += [METHOD, *reports.table(["Pairs", "hpcdist, MiB per rank", "DDP, MiB per rank", "Ratio"], [row])]
     out.write_text("\n".join(lines))
     click.echo(lines[-2])
