@@ -139,9 +139,10 @@ def paired(
 
     repeats = dict.fromkeys(cases, 1)
     for name in cases if fill else ():
-        for _ in range(2):  # a single call mostly measures the barrier's skew
-            repeats[name] = max(1, min(MOST_REPEATS, int(fill / slowest(name, repeats[name], warm=True))))
-            if repeats[name] == 1:
+        for _ in range(2):  # a single short call mostly measures the barrier's skew, or a stall
+            call_seconds = slowest(name, repeats[name], warm=True)
+            repeats[name] = max(1, min(MOST_REPEATS, int(fill / call_seconds)))
+            if call_seconds >= LONG_CALL:
                 break
     times: dict[str, list[float]] = {name: [] for name in cases}
     end = perf_counter() + seconds

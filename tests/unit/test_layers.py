@@ -12,7 +12,6 @@ def test_only_allowlisted_modules_use_dynamic_imports():
         "__init__.py",
         "_version.py",
         "util/lazy.py",
-        "tools/bench/all_reports.py",
     }
     torch = {
         "checkpoint/tool/export.py",

@@ -13,44 +13,6 @@ from hpcdist.cli.main import main
 
 NEED_MPI = (
     "adapters",  # it needs torch
-    "tools.bench.backend.ranks",
-    "tools.bench.standalone.commit_job",  # it imports `harness` from its own directory
-    "tools.bench.standalone.distilgpt2",
-    "tools.bench.standalone.gloo",  # it needs torch
-    "tools.bench.asynchrony.ranks",
-    "tools.bench.asynchrony.runs",
-    "tools.bench.allreduce.cases",
-    "tools.bench.allreduce.other_collectives",
-    "tools.bench.compression.ranks",
-    "tools.bench.controller.kills",
-    "tools.bench.controller.ranks",
-    "tools.bench.controller.scale",
-    "tools.bench.controller.steps",
-    "tools.bench.checkpoints.dcp",  # it needs torch
-    "tools.bench.checkpoints.ranks",
-    "tools.bench.checkpoints.state",
-    "tools.bench.checkpoints.ways",
-    "tools.bench.ddp.ranks",
-    "tools.bench.experts.ranks",
-    "tools.bench.experts.training",
-    "tools.bench.faults.ranks",
-    "tools.bench.faults.replicated",
-    "tools.bench.harness.rank_results",
-    "tools.bench.gpu.bench",
-    "tools.bench.gpu.services",
-    "tools.bench.allreduce.links",
-    "tools.bench.mesh.ranks",
-    "tools.bench.overhead.ranks",
-    "tools.bench.gradients.ranks",
-    "tools.bench.networks.ranks",
-    "tools.bench.replicas.ranks",
-    "tools.bench.overlap.ranks",
-    "tools.bench.pipelines.ranks",
-    "tools.bench.reproducible.ranks",
-    "tools.bench.harness.sampling",
-    "tools.bench.simulator.ranks",
-    "tools.bench.simulator.simgrid_flows",  # it needs SimGrid
-    "tools.bench.training.ranks",
     "collectives.call.device_calls",
     "checkpoint",
     "collectives",
@@ -79,6 +41,8 @@ NEED_MPI = (
     "collectives.run.progress_thread",
     "collectives.run.host",
     "explicit",
+    "graph.bound",
+    "graph.plan",
     "faults.injection.job",
     "faults.replication.as_ranks",
     "faults.replication.replicated",
@@ -207,8 +171,8 @@ print(len(SUBCOMMANDS))
     ("words", "said"),
     [
         (["swep"], "there is no subcommand 'swep'; did you mean 'sweep'?"),
-        (["bench", "overhed"], "there is no subcommand 'overhed'; did you mean 'overhead'?"),
-        (["bench", "xyz"], "there is no subcommand 'xyz'; choose from calls, node, network, "),
+        (["bench", "overlp"], "there is no subcommand 'overlp'; did you mean 'overlap'?"),
+        (["bench", "xyz"], "there is no subcommand 'xyz'; choose from calls, algorithms, overlap, "),
     ],
 )
 def test_misspelled_subcommand_is_rejected_with_a_suggestion(words, said):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from hpcdist.sweep.timing import paired
 from hpcdist.tools.bench.harness import options
 from hpcdist.tools.bench.harness.jobs import measure_on
 from hpcdist.tools.bench.harness.report import PAIRED, Report, Row, benchmark, milliseconds, ratio
+from hpcdist.tools.bench.harness.sleeping import SleepingRanks
 from hpcdist.util.sampling import digits
 from hpcdist.util.sizes import format_bytes
 
@@ -67,7 +68,7 @@ def rows(comm: MPI.Intracomm, sizes: Sequence[int], rounds: int, seconds: float)
 
         array.fill(0)  # zeros stay finite under repeated sums
         cases = {name: partial(_repeat, call) for name, call in calls.items()}
-        times = paired(_SleepingRanks(comm), cases, rounds, seconds / len(sizes), fill=0)
+        times = paired(SleepingRanks(comm), cases, rounds, seconds / len(sizes), fill=0)
         for name, schedule in schedules.items():
             sent = int(count(schedule).sent_bytes(nbytes, schedule.chunks).max())
             yield {
@@ -83,22 +84,6 @@ def rows(comm: MPI.Intracomm, sizes: Sequence[int], rounds: int, seconds: float)
 def _repeat(call: Callable[[], object]) -> None:
     for _ in range(CALLS):
         call()
-
-
-class _SleepingRanks:
-    """Ranks that sleep after their sample, so that idle replicas take no CPU time from the unreplicated all-reduce."""
-
-    def __init__(self, comm: MPI.Intracomm) -> None:
-        self._comm = comm
-
-    def Barrier(self) -> None:
-        self._comm.Barrier()
-
-    def allgather(self, value: Any, /) -> list[Any]:
-        from hpcdist.mpi.world import sleeping_barrier
-
-        sleeping_barrier(self._comm)
-        return self._comm.allgather(value)
 
 
 @benchmark("replicas", "replicas", "The cost of the replicated all-reduce", METHOD)

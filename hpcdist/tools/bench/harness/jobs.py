@@ -43,13 +43,14 @@ def measure_on(
     ranks: Iterable[int],
     hosts: Iterable[int] = (),
     rate: int = 0,
+    peer: Peer = THIS_PYTHON,
     before_mpi: Callable[[], object] | None = None,
     **network: Any,
 ) -> None:
     """Add a section for each number of local `ranks` and of virtual `hosts`, whose links have `rate` bit/s.
 
-    Under `srun` or `mpirun`, measure on the ranks that they have started instead, and exit.
-    Those and local ranks call `before_mpi` before they initialize MPI.
+    The jobs run in the environment `peer`. Under `srun` or `mpirun`, measure on the ranks that they have started
+    instead, and exit. Those and local ranks call `before_mpi` before they initialize MPI.
     """
     launcher = started(os.environ)
     if launcher and launcher.processes > 1:
@@ -58,10 +59,10 @@ def measure_on(
         _measure_on_world(report, measure, f"{launcher.processes} ranks of {launcher.launcher}")
         return
     for count in filter(None, ranks):
-        report.add(plural(count, "rank"), rows_of(measure, count, before_mpi=before_mpi))
+        report.add(plural(count, "rank"), rows_of(measure, count, peer=peer, before_mpi=before_mpi))
     for count in filter(None, hosts):
         links = reported(ValueError)(plan.network)(count, rate, **network)
-        report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links))
+        report.add(f"{count} hosts, {place_of(links)}", rows_on_hosts(measure, links, peer))
 
 
 def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
@@ -79,10 +80,10 @@ def _measure_on_world(report: Report, measure: Measure, name: str) -> None:
     run_on_world(work)
 
 
-def rows_on_hosts(measure: Measure, links: plan.Network) -> Iterator[Row]:
+def rows_on_hosts(measure: Measure, links: plan.Network, peer: Peer = THIS_PYTHON) -> Iterator[Row]:
     """Yield the rows of a job with one rank on each host of a temporary virtual cluster."""
     with cluster(f"bench{os.getpid()}", links) as place:
-        yield from rows_of(measure, len(links.hosts), place.ranks)
+        yield from rows_of(measure, len(links.hosts), place.ranks, peer)
 
 
 def rows_of(

@@ -19,7 +19,7 @@ Stream = IO[Any] | int | None  # as in `Popen`; None inherits the stream of this
 HPCDIST = (sys.executable, "-m", "hpcdist")
 EXIT_TIMEOUT = 20.0  # seconds to wait for processes to exit after each signal
 POLL_SECONDS = 0.2  # polling interval in seconds; polling more often would disturb the measurement
-OUTPUT_TAIL_LENGTH = 300  # characters of a failed job's output to quote
+OUTPUT_TAIL_LENGTH = 2000  # characters of a failed job's output to quote; a launcher's own report takes half
 
 
 class ProcessError(OSError):
