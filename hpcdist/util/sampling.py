@@ -82,14 +82,6 @@ class Spread:
         return max(self.median, other.median) <= CLEAR_LEAD * min(self.median, other.median)
 
     @classmethod
-    def paired(cls, limit: Sequence[float], ours: Sequence[float]) -> Spread:
-        """Summarize the speed relative to a baseline, from pairs of times: baseline `limit[i]` and measured `ours[i]`.
-
-        Each ratio is baseline time / measured time, so 1 matches the baseline and 0.5 is twice as slow.
-        """
-        return cls.of([a / b for a, b in zip(limit, ours, strict=True)])
-
-    @classmethod
     def bounded(cls, values: Sequence[float]) -> Spread:
         """Summarize ratios by their median and its one-sided 95% confidence bounds (order statistics).
 
