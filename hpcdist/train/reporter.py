@@ -17,7 +17,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.launch.restarts.reports import report_step
 from hpcdist.mpi.collective_errors import Failure, on_all, on_root, plain_message
 from hpcdist.mpi.network import Observation
-from hpcdist.train.method import Outcome, RunState
+from hpcdist.train.method import CheckpointState, Evaluation, Outcome, RunState
 from hpcdist.train.output import log
 from hpcdist.train.output.log import Row, Scores
 from hpcdist.train.output.record import RecordWriter, Result
@@ -48,6 +48,8 @@ class Reporter:
 
     Args:
         state: The model in training, restored if the run resumes.
+        evaluation: Evaluates that model.
+        checkpoint_state: What a checkpoint stores of it.
         start: Where the launch starts.
         settings: What config.toml is to hold.
         fence: This job's ownership of the checkpoint directory.
@@ -62,6 +64,8 @@ class Reporter:
     def __init__(
         self,
         state: RunState,
+        evaluation: Evaluation,
+        checkpoint_state: CheckpointState,
         start: Start,
         settings: Config,
         fence: Fence,
@@ -75,6 +79,8 @@ class Reporter:
         comm, config = state.comm, state.config
         self.figures = figures
         self._state = state
+        self._evaluation = evaluation
+        self._checkpoint_state = checkpoint_state
         self._start = start
         self._record = record
         self._copies = copies
@@ -90,10 +96,10 @@ class Reporter:
             visibility = Visibility(comm, fence.directory, config.local_checkpoints)
             visibility.require([comm.size - 1], "with --shadow the last rank writes checkpoints")
         elif not self.is_finished:
-            self._store.check_writers(lambda: state.per_rank_state() | state.shards())
-        self._best = BestCheckpoint(state, fence, only_reports=start.finished is not None)
+            self._store.check_writers(lambda: checkpoint_state.per_rank_state() | checkpoint_state.shards())
+        self._best = BestCheckpoint(state, checkpoint_state, fence, only_reports=start.finished is not None)
         self._results = on_all(comm, lambda: self._open_results(settings, fence, record, console) if record else None)
-        self.saver = (ShadowSaver if has_shadow else Saver)(state, self._store, copies, self._results)
+        self.saver = (ShadowSaver if has_shadow else Saver)(state, checkpoint_state, self._store, copies, self._results)
         if self._best.warning:
             self.note(self._best.warning)
         if observation.network.warning:
@@ -126,7 +132,7 @@ class Reporter:
     @property
     def _awaits_evaluation(self) -> bool:
         last = self._state.last
-        return last is not None and self._state.is_evaluation_due and not last.scores
+        return last is not None and self._evaluation.is_evaluation_due and not last.scores
 
     @property
     def is_finished(self) -> bool:
@@ -175,11 +181,11 @@ class Reporter:
         """
         finished = self.is_finished
         stopping = stopping and not finished
-        if row and self._state.is_evaluation_due:
+        if row and self._evaluation.is_evaluation_due:
             report_step(row.step)
-            if not self._state.evaluation_writes:
+            if not self._evaluation.evaluation_writes:
                 if self._best.is_wanted:  # saving redistributes a codec's state, which must not depend on the scores
-                    self._state.shards()
+                    self._checkpoint_state.shards()
                 self.saver.after_step(stopping, finished)
             self._evaluate_and_log(row)
             stopping |= self._is_interrupted
@@ -192,7 +198,7 @@ class Reporter:
 
     def _evaluate(self) -> None:
         with heartbeat(f"evaluating step {self._state.completed_steps}" if self._results else ""):
-            self._scores = self._state.evaluate_splits(lambda: self._stop.requested)
+            self._scores = self._evaluation.evaluate_splits(lambda: self._stop.requested)
         self._is_interrupted = not self._scores
 
     def _evaluate_and_log(self, row: Row) -> None:
@@ -206,7 +212,8 @@ class Reporter:
             row = state.last = row.with_scores(self._scores)
             if warning := self._best.forget_if_lost():
                 self.note(warning)
-            self._best.consider(state.completed_steps, self._scores, lambda: (state.shards(), state.metadata()))
+            saved = self._checkpoint_state
+            self._best.consider(state.completed_steps, self._scores, lambda: (saved.shards(), saved.metadata()))
         self.log(row)
 
     def finish(self) -> Outcome:
@@ -254,7 +261,7 @@ class Reporter:
     def _stored_scores(self, finished: Finished) -> Scores:
         """Return a finished run's scores, with a warning if they are evidently those of other code."""
         stored = finished.result.scores
-        present = self._state.evaluate_splits(lambda: False)["test"] if finished.has_unknown_code else stored
+        present = self._evaluation.evaluate_splits(lambda: False)["test"] if finished.has_unknown_code else stored
         if finished.has_unknown_code and not math.isclose(present.loss, stored.loss, rel_tol=SAME_LOSS):
             self.note(
                 f"warning: the code seems to have changed since the run ended: the checkpoint now has the loss "
@@ -264,7 +271,7 @@ class Reporter:
 
     def _metadata(self) -> dict[str, Any]:
         """Return the metadata for the summary. A finished run's says how it was trained, not how it was loaded."""
-        metadata = self._state.metadata()
+        metadata = self._checkpoint_state.metadata()
         if self._start.finished and self._start.stored:
             metadata["configuration"] |= self._start.finished.settings
             metadata["execution"] |= self._start.stored["execution"]

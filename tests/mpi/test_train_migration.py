@@ -12,6 +12,7 @@ from support.training import final_bits, summary, train
 from hpcdist import checkpoint
 from hpcdist.optim.layers import layers_of
 from hpcdist.sgd.reduction.matrices import ColumnLayout
+from hpcdist.train.saving.state import TrainerState
 from hpcdist.train.step.trainer import Trainer
 
 __all__ = ["cache"]  # fixtures
@@ -47,7 +48,7 @@ def test_a_residual_stays_with_its_parameter_if_the_codec_changes(shared, monkey
 
     def record(trainer, stop):
         layout = ColumnLayout(layers_of(trainer.model.shapes), trainer.model.output_axis, 0, trainer.model.size)
-        found.append((trainer.shards()[name].copy(), layout.order))
+        found.append((TrainerState(trainer).shards()[name].copy(), layout.order))
         return step(trainer, stop)
 
     monkeypatch.setattr(Trainer, "step", record)

@@ -21,8 +21,8 @@ from hpcdist.errors import AgreedError, AgreedSettingError
 from hpcdist.mpi.collective_errors import agree_on, format_ranks
 from hpcdist.mpi.failures import revoke_with_parent, survives
 from hpcdist.mpi.world import sleeping_barrier
+from hpcdist.train.saving.state import TrainerState
 from hpcdist.train.settings.config import AUTO, Config
-from hpcdist.train.step.trainer import Trainer
 
 T = TypeVar("T")
 
@@ -56,12 +56,12 @@ class RecoveryState:
     Attributes:
         rank: This rank's number in the original communicator.
         lost: The failed ranks, numbered as in the original communicator.
-        trainer: This rank's most recent trainer, or None if it has not trained yet.
+        state: That of this rank's most recent trainer, or None if it has not trained yet.
     """
 
     rank: int = 0
     lost: tuple[int, ...] = ()
-    trainer: Trainer | None = None
+    state: TrainerState | None = None
 
     @property
     def notes(self) -> list[str]:
@@ -102,8 +102,8 @@ class SurvivorState:
     def give(self, comm: MPI.Intracomm, memory: RecoveryState, arrays: Mapping[str, np.ndarray]) -> None:
         """Broadcast the training state from the surviving rank that holds it into `arrays` on all ranks. Collective."""
         if comm.rank == self.holder:
-            assert memory.trainer
-            own = memory.trainer.state_dict()
+            assert memory.state
+            own = memory.state.state_dict()
             for name, values in arrays.items():
                 values[...] = own[name]
         spread_bytes(comm, [(self.holder, raw(values)) for values in arrays.values()])
@@ -114,16 +114,16 @@ def newest(comm: MPI.Intracomm, memory: RecoveryState) -> SurvivorState | None:
 
     Return a description of that state, or None if no rank holds a complete state to resume from.
     """
-    trainer = memory.trainer
+    trainer = memory.state.trainer if memory.state else None
     whole = trainer and not (trainer.config.split or trainer.config.codec or trainer.config.meshed)
     done = comm.allgather(trainer.completed_steps if trainer and whole else -1)
     holder = int(np.argmax(done))
     if done[holder] < 1:
         return None
     living = None
-    if trainer and comm.rank == holder:
+    if memory.state and trainer and comm.rank == holder:
         config = replace(trainer.config, resume=AUTO)
-        living = SurvivorState(holder, memory.rank, trainer.completed_steps, trainer.metadata(), config)
+        living = SurvivorState(holder, memory.rank, trainer.completed_steps, memory.state.metadata(), config)
     return comm.bcast(living, holder)
 
 
@@ -163,7 +163,8 @@ def train_with_recovery(
         memory.lost = tuple(sorted({*range(comm.size)} - {*world.ranks}))
         busy = max(1, min(comm.size - spares, world.comm.size))
         if memory.lost:
-            own = memory.trainer.config.pp * memory.trainer.config.ep if memory.trainer else multiple
+            config = memory.state.trainer.config if memory.state else None
+            own = config.pp * config.ep if config else multiple
             busy = busy - busy % max(world.comm.allgather(own)) or busy
         trains = world.comm.rank < busy
         team = revoke_with_parent(MPI.Intracomm(world.comm.Split(trains, world.comm.rank)), world.comm)

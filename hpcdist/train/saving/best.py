@@ -17,7 +17,7 @@ from hpcdist.data.sample_source import VALIDATION
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.world import topology_of
-from hpcdist.train.method import RunState
+from hpcdist.train.method import CheckpointState, RunState
 from hpcdist.train.output.log import Scores
 from hpcdist.train.settings.config import AUTO, BEST, PREVIOUS
 from hpcdist.util.paths import GivenPath
@@ -33,6 +33,7 @@ class BestCheckpoint:
 
     Args:
         state: The model in training, restored if the run resumes.
+        checkpoint_state: What a checkpoint stores of it.
         fence: This job's ownership of the checkpoint directory. A job that has lost it leaves `best/` alone.
         only_reports: Whether the run is complete, so that `best/` stays as it is.
 
@@ -42,7 +43,7 @@ class BestCheckpoint:
         warning: Why an earlier best checkpoint was moved aside or may not be comparable, or "".
     """
 
-    def __init__(self, state: RunState, fence: Fence, only_reports: bool) -> None:
+    def __init__(self, state: RunState, checkpoint_state: CheckpointState, fence: Fence, only_reports: bool) -> None:
         self._fence = fence
         self._comm = state.comm
         self._code = state.provenance["code"]
@@ -56,7 +57,7 @@ class BestCheckpoint:
         self.record, self.warning = on_root(state.comm, lambda: self._take_over(state, only_reports))
         if self.is_wanted and not only_reports and any(topology_of(state.comm)):
             with self._store() as store:
-                store.check_writers(state.shards)
+                store.check_writers(checkpoint_state.shards)
 
     def _take_over(self, state: RunState, only_reports: bool) -> tuple[dict[str, Any] | None, str]:
         """Return the record of the stored best checkpoint, or move that aside and say why it does not count."""

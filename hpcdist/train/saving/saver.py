@@ -15,7 +15,7 @@ from hpcdist.checkpoint.layout import step_of
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.sgd.reduction.codec_state import only_reading
-from hpcdist.train.method import RunState
+from hpcdist.train.method import CheckpointState, RunState
 from hpcdist.train.output.results import Results
 from hpcdist.train.settings.config import BACKGROUND, Config
 from hpcdist.util.heartbeat import SECOND_CTRL_C
@@ -50,16 +50,23 @@ class Saver:
     """Saves the state of a training run. All but `failed`, `due` and `save_alone` is collective.
 
     Args:
-        state: What is saved.
+        state: The model in training.
+        contents: What a checkpoint stores of it.
         store: The checkpoints on disk.
         copies: The checkpoints in memory, if there are any.
         results: The output files on rank 0, and None on other ranks.
     """
 
     def __init__(
-        self, state: RunState, store: Store, copies: PartnerCopies | None = None, results: Results | None = None
+        self,
+        state: RunState,
+        contents: CheckpointState,
+        store: Store,
+        copies: PartnerCopies | None = None,
+        results: Results | None = None,
     ) -> None:
         self._state = state
+        self._contents = contents
         self._store = store
         self._copies = copies
         self._results = results
@@ -89,7 +96,7 @@ class Saver:
         must_save = (stopping or finished) and not self._is_saved
         is_requested = self._is_copy_due() or (self.due() and self._state.config.checkpoint_every)
         if (must_save or self.due()) and not is_requested:
-            self._per_rank = self._state.per_rank_state()
+            self._per_rank = self._contents.per_rank_state()
         if self._is_copy_due() or (stopping and self._state.completed_steps > self._copied):
             self.copy()
         if must_save and stopping and self._results and is_stop_requested():
@@ -130,9 +137,9 @@ class Saver:
         with state.frequency.saving(state.completed_steps, self._store):
             self._prepare()
             with only_reading() if self._per_rank else nullcontext():
-                arrays = state.shards() | self._per_rank
+                arrays = self._contents.shards() | self._per_rank
             self._per_rank = {}
-            self._store.save(self._take_number(), arrays, state.metadata(), wait=last)
+            self._store.save(self._take_number(), arrays, self._contents.metadata(), wait=last)
 
     def save_alone(self) -> None:
         """Save without the other ranks, which may be stuck. Of those that call this, only the first writes.
@@ -146,14 +153,14 @@ class Saver:
             return
         if self._results:
             self._results.secure()
-        state.check_state(alone=True)
+        self._contents.check_state(alone=True)
         number = self._take_number()
         (directory / TURNS).mkdir(exist_ok=True)
         with lock(directory / TURNS, LONGEST_SAVE):
             if all(step_of(path.name) != number for path in committed(directory)):
                 store = open_store(MPI.COMM_SELF, state.config, self._store.fence)
                 store.keep = sys.maxsize  # the earlier sums may have been wrong too
-                store.save(number, state.state_dict(), state.metadata(), wait=True)
+                store.save(number, self._contents.state_dict(), self._contents.metadata(), wait=True)
                 store.close()
         shutil.rmtree(directory / TURNS, ignore_errors=True)
 
@@ -184,7 +191,7 @@ class Saver:
         self._prepare()
         self._copied = state.completed_steps
         try:
-            self._copies.save(state.completed_steps, state.state_dict(), state.metadata())
+            self._copies.save(state.completed_steps, self._contents.state_dict(), self._contents.metadata())
         except ArgumentError:
             raise
         except AgreedError as error:
@@ -194,7 +201,7 @@ class Saver:
     def _prepare(self) -> None:
         """Check that the state is worth saving, and flush the log."""
         results = self._results
-        self._state.check_state()
+        self._contents.check_state()
         on_all(self._state.comm, lambda: results.secure() if results else None)
 
 
@@ -219,8 +226,8 @@ class ShadowSaver(Saver):
         with state.frequency.saving(state.completed_steps, self._store):
             if state.comm.rank == state.comm.size - 1 and not self._error:
                 try:
-                    state.check_state(alone=True)
-                    self._store.save(number, state.state_dict(), state.metadata(), wait=last)
+                    self._contents.check_state(alone=True)
+                    self._store.save(number, self._contents.state_dict(), self._contents.metadata(), wait=last)
                 except AgreedError as error:
                     self._error = error
 

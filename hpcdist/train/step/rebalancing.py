@@ -1,46 +1,75 @@
-"""`--rebalance-every`: measure the load of the experts, and choose a placement with redundant experts for it."""
+"""`--rebalance-every`: measure the load of the experts, and move them to a placement with redundant experts for it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, Protocol
 
 import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.call import calls
+from hpcdist.device.kinds import Device
 from hpcdist.graph.plan import reshard
 from hpcdist.optim.optimizer import Array, Optimizer
 from hpcdist.parallel.experts.model import MixtureOfExperts
 from hpcdist.parallel.experts.placement import balance
 from hpcdist.schedule.layout import Layout, Piece
+from hpcdist.sgd.gradients import Gradients
 from hpcdist.sgd.update import Updater
+from hpcdist.sgd.weights import Weights
+from hpcdist.train.execution import Execution
+from hpcdist.train.settings.config import Config
+from hpcdist.train.step.failure_handler import FailureHandler
+from hpcdist.train.step.strategy import DataParallel
 
 SPARE_SLOTS = 1  # places for redundant experts per rank and block
 
 
+class TrainerParts(Protocol):
+    """The parts of a `Trainer` that depend on the placement of the experts."""
+
+    completed_steps: int
+    device: Device
+    strategy: DataParallel
+    execution: Execution
+    weights: Weights
+    gradients: Gradients
+    updater: Updater
+    failures: FailureHandler
+
+    def repartition(self) -> None:
+        """Create `gradients` and `updater` for the new placement. Collective."""
+
+
 class Rebalancer:
-    """Counts the tokens of each expert and of each rank between two placements. All ranks have the same counts.
+    """Places the experts by the tokens of each expert and of each rank. All ranks have the same counts.
 
     Args:
         comm: All training ranks.
+        config: The run's settings.
         model: The model.
-        ranks: Size of an expert-parallel group.
+        execution: The all-reduce configuration with which the run starts or resumes.
 
     Attributes:
         imbalance: In the last interval, the tokens of the busiest rank divided by the mean, in the worst block.
     """
 
-    def __init__(self, comm: MPI.Intracomm, model: MixtureOfExperts, ranks: int) -> None:
-        self._comm, self._model, self._ranks = comm, model, ranks
+    def __init__(self, comm: MPI.Intracomm, config: Config, model: MixtureOfExperts, execution: Execution) -> None:
+        self._comm, self._model, self._ranks = comm, model, config.ep
+        self._every = config.rebalance_every
+        self._resumed_plans = execution.group_plans  # for the stored placement
         self._experts = len(model.expert_layers[0].names)
-        self._counts = np.zeros((len(model.expert_layers), self._experts + ranks), np.int64)
+        self._counts = np.zeros((len(model.expert_layers), self._experts + config.ep), np.int64)
         self.imbalance = 1.0
 
-    def count(self) -> None:
-        """Add the tokens of the step that has just run. Collective."""
+    def after_step(self, trainer: TrainerParts) -> None:
+        """Add the tokens of the step that has just run, and move the experts if an interval has ended. Collective."""
         step = np.stack([layer.take_counts() for layer in self._model.expert_layers])
         self._counts += calls.allreduce(self._comm, step)
+        if trainer.completed_steps % self._every == 0:
+            self._place(self.next_placement(), trainer)
 
     def next_placement(self) -> list[list[int]]:
         """Return the expert in each slot of each block that balances the counted load, and start a new interval."""
@@ -55,13 +84,28 @@ class Rebalancer:
         """Return what a resumed run needs to make the same decisions, as JSON values."""
         return {"ranks": self._ranks, "placement": self._model.placement, "counts": self._counts.tolist()}
 
-    def restore(self, state: Mapping[str, Any] | None) -> list[list[int]] | None:
-        """Continue from `state` if it is for as many ranks. Return the placement to apply, if any."""
+    def restore(self, state: Mapping[str, Any] | None, trainer: TrainerParts) -> None:
+        """Continue from `state` and its placement, if it is for as many ranks. Collective."""
         if not state or state["ranks"] != self._ranks:
-            return None
+            return
         self._counts[...] = state["counts"]
-        placement: list[list[int]] | None = state["placement"]
-        return placement
+        if state["placement"]:
+            trainer.execution = replace(trainer.execution, group_plans=self._resumed_plans)
+            self._place(state["placement"], trainer)
+
+    def _place(self, placement: list[list[int]], trainer: TrainerParts) -> None:
+        """Move the experts' parameters and optimizer state to `placement`; see `MixtureOfExperts.place`. Collective."""
+        trainer.failures.disconnect()
+        trainer.gradients.close()
+        migration = Migration(trainer.updater)
+        self._model.place(placement)
+        trainer.strategy.note_placement()
+        if self._model.is_compact:
+            layers = self._model.layout_on(trainer.device)
+            trainer.weights.move_to(trainer.device.empty(layers[-1].stop, trainer.weights.master.dtype), layers)
+            trainer.weights.master[...] = 0  # for the padding
+        trainer.repartition()
+        migration.finish(trainer.updater)
 
 
 class Migration:

@@ -33,7 +33,7 @@ def measure(comm, folder):
     last = comm.size - 1
     start, stop = (len(flat) * rank // comm.size for rank in (comm.rank, comm.rank + 1))
     shard = Shard(EXPECTED[start:stop], flat.shape, ((start, stop),))
-    survivor = SimpleNamespace(trainer=SimpleNamespace(state_dict=lambda: state))
+    survivor = SimpleNamespace(state=SimpleNamespace(state_dict=lambda: state))
     store = Store(comm, folder)
     store.save(1, state, wait=True)
     copies = PartnerCopies(comm, key_of(folder))

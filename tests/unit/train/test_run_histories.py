@@ -14,6 +14,7 @@ from support.training import rows, summary
 from train_commands import folder
 
 from hpcdist.checkpoint import inspect, newest, read
+from hpcdist.train.saving.state import TrainerState
 from hpcdist.train.step.trainer import Trainer
 
 __all__ = ["folder"]  # fixtures
@@ -65,7 +66,7 @@ class History:
 
         def watched(trainer, stop):
             result = step(trainer, stop)
-            slopes = trainer.state_dict()["parameters/slopes"]
+            slopes = TrainerState(trainer).state_dict()["parameters/slopes"]
             with h5py.File(self.flags["--data"], locking=False) as data:
                 loss = np.mean((self.gain * data["test/x"][()] @ slopes - data["test/y"][()]) ** 2)
             settings = {"learning_rate": trainer.config.learning_rate, "seed": trainer.config.seed}

@@ -17,17 +17,15 @@ def test_only_the_last_save_waits_for_the_previous_one():
         completed_steps=0,
         samples_seen=0,
         comm=MPI.COMM_SELF,
-        shards=dict,
-        metadata=dict,
-        check_state=tuple,
     )
+    contents = SimpleNamespace(shards=dict, metadata=dict, check_state=tuple)
     store = SimpleNamespace(
         directory=Path("no checkpoints"),
         save=lambda step, arrays, facts, wait: None,
         last=None,
         wait=lambda: waits.append(trainer.completed_steps),
     )
-    saver = Saver(trainer, store)
+    saver = Saver(trainer, contents, store)
     for trainer.completed_steps, options in ((1, {}), (2, {}), (3, {"retries": True})):
         saver.save(**options)
     assert waits == [3]
