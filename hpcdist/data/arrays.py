@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 
 from hpcdist.data import labels
 from hpcdist.data.conventions import NO_VALIDATION
-from hpcdist.data.dataset import check_size
 from hpcdist.data.files import below, raise_if_outage
+from hpcdist.data.header import check_size
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
 from hpcdist.data.source import ALL, Source, Stream, blocks_of, converted

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -19,9 +20,10 @@ from hpcdist.data.chunks import Chunking, missing_filters, require_filters
 from hpcdist.util.atomic_files import DIGITS, opened
 from hpcdist.util.caches import protect
 from hpcdist.util.paths import GivenPath, as_given
-from hpcdist.util.storage import TRANSIENT, error_number, is_file, matching, retried, stamp
-from hpcdist.util.text_files import printable
+from hpcdist.util.storage import TRANSIENT, error_number, exists, is_file, matching, retried, stamp
+from hpcdist.util.text_files import printable, suffix_of
 
+HDF5_SUFFIXES = (".h5", ".hdf5", ".hdf")
 HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
 SMALLEST_USER_BLOCK = 512  # bytes; the signature may follow a block of this size times a power of two
 SPARE_DESCRIPTORS = 512
@@ -76,6 +78,16 @@ def is_hdf5(path: Path) -> bool:
                 return True
             offset = max(SMALLEST_USER_BLOCK, 2 * offset)
     return False
+
+
+def needs_import(path: Path) -> bool:
+    """Return whether `path` exists and is something other than an HDF5 file."""
+    return exists(path) and suffix_of(path) not in HDF5_SUFFIXES and not is_hdf5(path)
+
+
+def import_command(path: Path, is_regression: bool = False) -> str:
+    """Return the command that imports `path` by hand."""
+    return f"hpcdist data import {shlex.quote(str(path))}{' --task regression' if is_regression else ''} -o NEW.h5"
 
 
 def open_file(path: Path, cache: int = 0) -> h5py.File:

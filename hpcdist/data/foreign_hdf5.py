@@ -9,8 +9,9 @@ from typing import Any
 
 import h5py
 
-from hpcdist.data.dataset import ARRAYS, DATASETS
+from hpcdist.data.data_file import ARRAYS
 from hpcdist.data.files import SourceFiles, close_file, is_hdf5, open_file, raise_if_outage
+from hpcdist.data.header import DATASETS
 from hpcdist.data.sample_source import SPLITS, DataError
 from hpcdist.util.storage import retried
 

@@ -10,9 +10,10 @@ import h5py
 import numpy as np
 
 from hpcdist.checkpoint.hdf5 import SparseMemoryFile
-from hpcdist.data import dataset, hdf5_arrays, importing
+from hpcdist.data import data_file, hdf5_arrays, importing
+from hpcdist.data.data_file import DataFile
 from hpcdist.data.dataset import Dataset
-from hpcdist.data.files import SourceFiles, close_file, open_file
+from hpcdist.data.files import Checked, SourceFiles, close_file, open_file
 from hpcdist.data.importing import Contents
 from hpcdist.data.tables.table_options import TableOptions
 
@@ -22,12 +23,22 @@ class ImportedDataset(Dataset):
 
     def __init__(self, path: Path, options: TableOptions, copy: Path | None = None) -> None:
         self._options = options
-        self.copy = copy
+        self._copy = copy
         super().__init__(path)
+
+    def _open(self, test_only: bool, checked: Checked | None) -> DataFile:
+        return _ImportedFile(self.path, self._options, self._copy)
+
+
+class _ImportedFile(DataFile):
+    def __init__(self, path: Path, options: TableOptions, copy: Path | None) -> None:
+        self._options = options
+        self.copy = copy
+        super().__init__(path, test_only=False, checked=None)
 
     def _open_source(self) -> h5py.File:
         with importing.advising_import(self.path, self._options):
-            contents = importing.contents_of_hdf5(self.path, self._options, dataset.CACHE)
+            contents = importing.contents_of_hdf5(self.path, self._options, data_file.CACHE)
         self.reading = ascii((self._options, importing.VERSION, hdf5_arrays.describe_sources(self.path)))
         return h5py.File(_UnwrittenFile(contents), "r")
 
@@ -36,14 +47,14 @@ class ImportedDataset(Dataset):
 
     @property
     def is_too_slow(self) -> bool:
-        """See `Dataset`."""
+        """See `DataFile`."""
         file = open_file(self.path)
         try:
-            chunkings = SourceFiles(file, self.datasets[: 2 if self.target_shape else 1]).chunking
+            chunkings = SourceFiles(file, self.description.datasets[: 2 if self.header.target_shape else 1]).chunking
             return any(
-                chunking.transposed().is_too_slow(file[name].shape[::-1], dataset.CACHE)
+                chunking.transposed().is_too_slow(file[name].shape[::-1], data_file.CACHE)
                 if "MATLAB_class" in file[name].attrs
-                else chunking.is_too_slow(file[name].shape, dataset.CACHE)
+                else chunking.is_too_slow(file[name].shape, data_file.CACHE)
                 for name, chunking in chunkings.items()
             )
         finally:

@@ -26,9 +26,11 @@ from hpcdist.data.conventions import (
     TOTALS_AS_SAMPLES,
     conventions_of_rules,
 )
-from hpcdist.data.dataset import Dataset, needs_import
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.files import needs_import
 from hpcdist.data.foreign_hdf5 import is_foreign_hdf5
 from hpcdist.data.sample_source import SPLITS
+from hpcdist.data.validation import blocks_of
 from hpcdist.util.paths import GivenPath
 
 if TYPE_CHECKING:
@@ -92,12 +94,12 @@ def has_first_digest(data: Dataset, digest: str) -> bool:
 
     That release recorded the HDF5 attribute `digest`: a hash of train/x, train/y, test/x and test/y, in that order.
     """
-    if str(data.attribute("digest")) == digest:
+    if str(data.file.attribute("digest")) == digest:
         return True
     computed = xxhash.xxh64()
     for split in SPLITS:
         for array in "xy":
-            rows = data.rows(split, array)
-            for block in (part for name, part in data.blocks() if name == split):
+            rows = data.file.rows(split, array)
+            for block in (part for name, part in blocks_of(data) if name == split):
                 computed.update(np.ascontiguousarray(rows[block]).data)
     return computed.hexdigest() == digest

@@ -16,7 +16,7 @@ import msgspec
 from xxhash import xxh3_128_hexdigest
 
 from hpcdist.data.dataset import BlockSummary, Dataset
-from hpcdist.data.validation import apply_summaries, validate_all
+from hpcdist.data.validation import apply_summaries, blocks_of, validate_all
 from hpcdist.util.atomic_files import write_text
 from hpcdist.util.caches import cached_file, is_trusted, protect_cache, user_cache, why_unwritable
 from hpcdist.util.notes import log_once
@@ -45,14 +45,14 @@ def entry_for(data: Dataset) -> Path | None:
     """
     with suppress(OSError):
         protect_cache(user_cache())  # also for a run that stores nothing there
-    if data.copy:  # it lasts for one launch, and its source may be another node's file of this name
+    if data.file.copy:  # it lasts for one launch, and its source may be another node's file of this name
         return None
     try:
         status = patiently(data.path.stat)
-        if data.identity[:4] != stamp(status):
+        if data.file.identity[:4] != stamp(status):
             return None
-        key = data.path.resolve(), data.identity, data.reading, data.form, data.blocks()
-        return _entry(key, [status, *data.sources.values()])
+        key = data.path.resolve(), data.file.identity, data.file.reading, data.form, blocks_of(data)
+        return _entry(key, [status, *data.file.sources.values()])
     except OSError:
         return None
 

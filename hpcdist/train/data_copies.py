@@ -17,11 +17,13 @@ from mpi4py import MPI
 from hpcdist.checkpoint.visibility import outsiders_of
 from hpcdist.data import copies, hdf5_arrays, importing
 from hpcdist.data.copies import Copy, NoCopyError
-from hpcdist.data.dataset import CACHE, Dataset, import_command
+from hpcdist.data.data_file import CACHE
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.files import import_command
 from hpcdist.data.imported import ImportedDataset
 from hpcdist.data.importing import Contents
 from hpcdist.data.tables.table_options import TableOptions
-from hpcdist.data.validation import validate_blocks
+from hpcdist.data.validation import blocks_of, validate_blocks
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
@@ -47,16 +49,16 @@ def read_from_copy(comm: MPI.Intracomm, data: Dataset, folder: Path, check_folde
         folder: The folder for the copy.
         check_folder: The check of that folder on each rank.
     """
-    contents = Contents({f"{split}/{name}": data.rows(split, name) for split in data.sizes for name in "xy"}, {})
+    contents = Contents({f"{split}/{name}": data.file.rows(split, name) for split in data.sizes for name in "xy"}, {})
     try:
         if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
             raise NoCopyError(excess)
         copy = _written(comm, lambda: contents, folder, check_folder)
     except NoCopyError as error:
-        _do_without_copy(comm, data, data.harm, str(error))
+        _do_without_copy(comm, data, data.file.harm, str(error))
         return
     _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
-    on_all(comm, lambda: data.read_from(copy.path))
+    on_all(comm, lambda: data.file.read_from(copy.path))
     _finish_check(comm, copy, data)
 
 
@@ -128,13 +130,13 @@ def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path
 
 def _finish_check(comm: MPI.Intracomm, copy: Copy, data: Dataset) -> None:
     """Set `data.found`. Rank 0 has checked the samples while it wrote `copy`, and now adds their labels. Collective."""
-    data.found = tuple(on_root(comm, lambda: validate_blocks(data, data.blocks(), copied=copy.samples)))
+    data.found = tuple(on_root(comm, lambda: validate_blocks(data, blocks_of(data), copied=copy.samples)))
 
 
 def _hand_over(comm: MPI.Intracomm, copy: Copy, data: Dataset, reason: str) -> None:
     """Let rank 0 delete `copy` when it closes `data`. Another rank may close its data set while the rest still read."""
     if comm.rank == 0:
-        data.at_close = copy.remove
+        data.file.at_close = copy.remove
     size = on_root(comm, lambda: format_bytes(patiently(copy.path.stat).st_size))
     data.notes.insert(0, f"{data.path} is read from its copy {copy.path} ({size}), because {reason}")
 
@@ -176,7 +178,7 @@ def _refusal(check_folder: FolderCheck, folder: Path) -> str:
 def _do_without_copy(comm: MPI.Intracomm, data: Dataset, harm: Callable[[], str], reason: str) -> None:
     """Set the `shuffle_refusal` of `data`, or else warn once, although a launch may open its data set several times."""
     command = import_command(data.path, data.is_regression)
-    if on_root(comm, lambda: data.is_too_slow):
+    if on_root(comm, lambda: data.file.is_too_slow):
         data.shuffle_refusal = (
             f"{data.path} has large compressed chunks, so each step would decompress much of the file. It is not "
             f"copied, because {reason}. Run `{command}`, and give NEW.h5 to --data"

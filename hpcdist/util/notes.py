@@ -20,6 +20,11 @@ _logged: set[Hashable] = set()
 _open: list[Notebook] = []
 
 
+def as_note(text: str) -> str:
+    """Prefix a message for the user with "note:", unless it already starts with "warning:"."""
+    return text if text.startswith("warning:") else f"note: {text}"
+
+
 def log_once(target: logging.Logger, text: str, key: Hashable = None, level: int = logging.WARNING) -> None:
     """Log `text`, unless this process has logged it, or another text with the same `key`, to `target`."""
     entry = target.name, level, key or text

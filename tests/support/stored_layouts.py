@@ -21,8 +21,9 @@ FILTERS = (
 )
 SCALED_DOWN = {
     "dataset.SMALL": 4096,
+    "data_file.SMALL": 4096,
     "prefetch.SMALL": 4096,
-    "dataset.CACHE": 16_384,
+    "data_file.CACHE": 16_384,
     "dataset.BLOCK": 5000,
     "source.BLOCK": 3000,
     "chunks.LARGEST_BAND": 20_000,

@@ -39,7 +39,7 @@ def exceed_quota(arrays):
     raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
 importing.blocks_by_name = exceed_quota
-{PROGRAM.replace("'dataset.CACHE': 16384", "'dataset.CACHE': 1 << 20")}"""
+{PROGRAM.replace("'data_file.CACHE': 16384", "'data_file.CACHE': 1 << 20")}"""
 GZIP = {"chunks": (20, 4, 4, 3), "compression": "gzip"}
 TRAIN = "train --batch 30 --epochs 2 --warmup 2 --algorithm ring --checkpoint-every 4 --checkpoint-mode wait"
 

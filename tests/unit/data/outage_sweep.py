@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import numpy as np
 
 from hpcdist.data import importing
-from hpcdist.data.dataset import Dataset, needs_import
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.files import needs_import
 from hpcdist.data.foreign_hdf5 import is_foreign_hdf5
 from hpcdist.data.from_code import CodeDataset
 from hpcdist.data.validation import validate_all

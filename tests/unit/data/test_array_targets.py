@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from hpcdist.data import command, dataset, importing, source
+from hpcdist.data import command, data_file, dataset, importing, source
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sample_source import SPLITS, DataError
 from hpcdist.data.tables.table_options import TableOptions
-from hpcdist.data.validation import validate_all
+from hpcdist.data.validation import blocks_of, validate_all
 
 X = np.random.default_rng(0).random((10, 2, 3)) * 3
 READ_AS = {"f2": "f4", "f4": "f4", ">f8": "f8", "g": "f8", "c8": "c8", "c16": "c16", "u1": "u1", "i8": "i8", "?": "?"}
@@ -71,10 +71,10 @@ def test_a_nan_is_located(tmp_path, kind):
 
 def test_they_count_towards_the_limits_on_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(dataset, "BLOCK", 10_000)
-    monkeypatch.setattr(dataset, "CACHE", 70_000)
+    monkeypatch.setattr(data_file, "CACHE", 70_000)
     y = np.ones((10, 1000))
     with Dataset(stored(tmp_path, "h5", y)) as data:
-        assert (data.nbytes, len(data.blocks()), *data.file_windows) == (X.nbytes + y.nbytes, 20, 2, 2)
+        assert (data.nbytes, len(blocks_of(data)), *data.file_windows) == (X.nbytes + y.nbytes, 20, 2, 2)
 
 
 def test_netcdf_fields_are_unpacked(tmp_path):

@@ -112,11 +112,11 @@ def test_a_large_pass_shows_its_progress(tmp_path, monkeypatch):
 def test_checked_sources_are_not_opened_again_and_share_one_cache(tmp_path, monkeypatch):
     path = stored_layouts.write(tmp_path / "data.h5", sources=5, chunks=(10, 4, 4, 3), compression="gzip")
     with Dataset(path) as first:
-        checked = first.checked
+        checked = first.file.checked
     monkeypatch.setattr(files, "open_file", None)
     monkeypatch.setattr(chunks, "with_cache", with_cache := Mock(wraps=chunks.with_cache))
     with Dataset(path, checked=checked) as data:
-        assert data.identity == first.identity
+        assert data.file.identity == first.file.identity
     assert {call.args[-1] for call in with_cache.call_args_list} == {chunks.SOURCE_CACHES // 5}
 
 

@@ -9,7 +9,7 @@ import h5py
 import numpy as np
 import pytest
 
-from hpcdist.data import dataset, digits, prefetch, teacher
+from hpcdist.data import data_file, dataset, digits, prefetch, teacher
 from hpcdist.data.dataset import Dataset, write
 from hpcdist.data.sample_source import DataError
 from hpcdist.data.validation import validate_all
@@ -160,21 +160,21 @@ def test_compressed_samples_fit_in_the_chunk_cache(tmp_path: Path) -> None:
         file.create_dataset("train/x", data=X, compression="gzip", chunks=(64, 8))
     with Dataset(path) as data:
         assert data.notes == []
-        assert data._file.id.get_access_plist().get_cache()[2] >= X.nbytes
+        assert data.file._file.id.get_access_plist().get_cache()[2] >= X.nbytes
         assert np.array_equal(data.read("train", np.array([319, 0]))[0], X[[319, 0]])
 
 
 def test_compressed_samples_larger_than_the_cache_produce_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dataset, "CACHE", 1000)
+    monkeypatch.setattr(data_file, "CACHE", 1000)
     path = changed(tmp_path, train_x=None)
     with h5py.File(path, "a") as file:
         file.create_dataset("train/x", data=X, compression="gzip", chunks=(64, 8))
     with Dataset(path) as data:
-        assert data.is_costly
-        assert "train/x has compressed or filtered chunks of [64, 8]" in data.harm()
-        assert data.is_too_slow
+        assert data.file.is_costly
+        assert "train/x has compressed or filtered chunks of [64, 8]" in data.file.harm()
+        assert data.file.is_too_slow
 
 
 def test_non_hdf5_file_is_named_in_the_error(tmp_path: Path) -> None:
@@ -256,7 +256,7 @@ def test_block_sampling_shuffles_within_windows(count: int, block: int, window: 
 def test_only_stored_runs_read_a_large_compressed_dataset_in_windows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dataset, "CACHE", 40_000)
+    monkeypatch.setattr(data_file, "CACHE", 40_000)
     x, y = np.arange(8000, dtype=np.float32).reshape(1000, 8), np.arange(1000) % 3
     with h5py.File(tmp_path / "packed.h5", "w") as file:
         for split in ("train", "test"):

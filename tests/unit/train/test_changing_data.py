@@ -14,7 +14,7 @@ from support import stored_layouts
 from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.checkpoint.reader import newest
-from hpcdist.data import dataset, importing, prefetch
+from hpcdist.data import data_file, dataset, importing, prefetch
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.sample_source import UnreadableData
 from hpcdist.data.source import blocks_by_name
@@ -139,6 +139,7 @@ def test_a_change_fails_the_validation():
 @pytest.mark.parametrize("names", ["{split}/{name}", "{name}_{split}"])
 def test_a_change_fails_the_copy_and_the_import(monkeypatch, line, names):
     monkeypatch.setattr(dataset, "SMALL", 0)
+    monkeypatch.setattr(data_file, "SMALL", 0)
     os.utime(stored_layouts.write(PATH, names=names, chunks=(20, 4, 4, 3), compression="gzip"), (1, 1))
     monkeypatch.setattr(importing, "blocks_by_name", lambda arrays: overwrite(PATH) or blocks_by_name(arrays))
     assert "data.h5 has changed" in hpcdist(line, code=1)

@@ -15,7 +15,7 @@ from mpi4py import MPI
 from support import stored_layouts
 from train_commands import folder, hpcdist  # noqa: F401
 
-from hpcdist.data import copies, dataset, importing
+from hpcdist.data import copies, data_file, importing
 from hpcdist.data.source import blocks_by_name
 from hpcdist.train import data_copies, run
 from hpcdist.train.inputs import data_metadata, open_data
@@ -183,7 +183,7 @@ def unshared(comm, directory, topology):
 def test_without_a_copy_a_cached_file_trains_to_the_same_bits_with_one_warning(
     monkeypatch, caplog, names, name, value, reason
 ):
-    monkeypatch.setattr(dataset, "CACHE", 1 << 20)
+    monkeypatch.setattr(data_file, "CACHE", 1 << 20)
     write(names=names, **GZIP)
     train("first")
     monkeypatch.setattr(f"hpcdist.{name}", value)
@@ -254,11 +254,11 @@ def test_a_reader_returns_to_the_source_if_its_copy_disappears(names):
     write(names=names, **GZIP)
     with open_data(MPI.COMM_SELF, Config(data="data.h5"), copy_folder=Path("run")) as data:
         expected = data.representative()
-        data.copy.unlink()
+        data.file.copy.unlink()
         os.chmod("data.h5", 0o400)  # a new ctime must not end the run
-        data._must_reopen = True  # as after a stale file handle
+        data.file._must_reopen = True  # as after a stale file handle
         assert (data.representative() == expected).all()
-        assert data.copy is None
+        assert data.file.copy is None
 
 
 def test_other_names_are_refused_above_the_limit(monkeypatch):
@@ -296,8 +296,8 @@ def test_a_file_with_other_names_gives_the_samples_of_its_copy_in_any_order(seed
     write_other_names(rng)
     config = Config(data="data.h5")
     with open_data(MPI.COMM_SELF, config, copy_folder=Path("run")) as copied, open_data(MPI.COMM_SELF, config) as data:
-        assert copied.copy
-        assert not data.copy
+        assert copied.file.copy
+        assert not data.file.copy
         assert data_metadata(data) == data_metadata(copied)
         for split, size in data.sizes.items():
             for count in (1, min(size, 5), size):
@@ -307,13 +307,13 @@ def test_a_file_with_other_names_gives_the_samples_of_its_copy_in_any_order(seed
 
 
 def test_after_a_failed_copy_the_source_is_read_through_a_large_cache(monkeypatch):
-    monkeypatch.setattr(dataset, "CACHE", 1 << 20)
+    monkeypatch.setattr(data_file, "CACHE", 1 << 20)
     write(names=OTHER, **GZIP)
     monkeypatch.setattr(importing, "blocks_by_name", no_space)
     with open_data(MPI.COMM_SELF, Config(data="data.h5"), copy_folder=Path("run")):
         arrays = [h5py.Dataset(handle) for handle in h5py.h5f.get_obj_ids(types=h5py.h5f.OBJ_DATASET)]
         sources = [array for array in arrays if array.name == "/x_train"]
-        assert {array.id.get_access_plist().get_chunk_cache()[1] for array in sources} == {dataset.CACHE}
+        assert {array.id.get_access_plist().get_chunk_cache()[1] for array in sources} == {data_file.CACHE}
 
 
 @each_naming
@@ -347,7 +347,7 @@ def test_a_launch_reads_its_file_once_for_the_copy_and_the_check_and_once_for_an
         digest = uncopied.digest
     before = bytes_read()
     with open_data(MPI.COMM_SELF, config, copy_folder=Path("run")) as data:
-        assert data.copy
+        assert data.file.copy
         assert data.digest == digest
         for rows in np.split(np.random.default_rng(0).permutation(len(x)), 20):
             data.read("train", rows)

@@ -76,7 +76,7 @@ def test_sources_are_found_where_hdf5_finds_them(stored, actual, monkeypatch):
     Path("link/all.h5").symlink_to(write("real/all.h5", ARRAYS | {"train/x": virtual(stored)}).absolute())
     write(actual, {"v": X})
     with Dataset(Path("link/all.h5")) as data:
-        assert [path.resolve() for path in data.sources] == [Path(actual).resolve()]
+        assert [path.resolve() for path in data.file.sources] == [Path(actual).resolve()]
         np.testing.assert_array_equal(data.representative(), X)
 
 
@@ -89,7 +89,7 @@ def test_a_pattern_names_several_sources():
     with h5py.File(write("all.h5", ARRAYS | {"train/x": h5py.SoftLink("/v")}), "a") as file:
         h5py.h5d.create(file.id, b"v", h5py.h5t.NATIVE_DOUBLE, space, layout)
     with Dataset(Path("all.h5")) as data:
-        assert [*data.sources] == parts
+        assert [*data.file.sources] == parts
 
 
 def test_more_sources_than_open_files():

@@ -120,7 +120,7 @@ def test_a_separate_import_of_another_table_is_refused(facts):
 
 def test_the_label_is_part_of_the_cache_key_and_needs_a_table(facts):
     with open_data(COMM, Config(data="t.csv", label="carrier")) as data:
-        assert data.names == ["air", "rail", "sea"]
+        assert data.description.names == ["air", "rail", "sea"]
     with pytest.raises(RuntimeError, match="--label chooses a column of a table"):
         open_data(COMM, Config(data=facts["data"]["path"], label="late"))
 

@@ -10,7 +10,8 @@ import pytest
 from train_commands import folder, hpcdist  # noqa: F401
 
 from hpcdist.data import validation_cache
-from hpcdist.data.dataset import ARRAYS, Dataset
+from hpcdist.data.data_file import ARRAYS
+from hpcdist.data.dataset import Dataset
 from hpcdist.data.sample_source import DataError
 
 X = np.random.default_rng(0).normal(size=(400, 4)).astype("f")
