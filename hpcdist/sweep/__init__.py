@@ -6,5 +6,6 @@
 - `measure`, `validation`, `memory`, `limits`: timing, checks, and memory and time limits.
 - `model`, `model_file`, `deviation`, `slow_links`: the cost model, and finding slow results and slow links.
 - `record`, `report`, `figure`, `scaling`: results as JSON and CSV files, text and plots.
+- `record_builder`, `printer`, `result_files`: how a running sweep builds, prints and writes its results.
 - `merge`, `tune`, `export`: merging sweeps, selection tables, and tuning files for MPI libraries.
 """

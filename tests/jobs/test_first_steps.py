@@ -79,7 +79,7 @@ def test_help_is_short_and_names_every_option(name):
 
 
 def test_a_short_sweep_prints_each_result_once_and_ends_with_its_verdict_and_files(tmp_path):
-    patient = "import math, hpcdist.cli.main as cli, hpcdist.sweep.run as run; run.LIVE_AFTER = math.inf; cli.main()"
+    patient = "import math, hpcdist.cli.main as cli, hpcdist.sweep.printer as p; p.LIVE_AFTER = math.inf; cli.main()"
     sweep = (
         "sweep --min-bytes 4096 --max-bytes 4096 --algorithm binary-blocks --no-library --json a.json --figure b.png"
     )
@@ -93,6 +93,6 @@ def test_a_short_sweep_prints_each_result_once_and_ends_with_its_verdict_and_fil
 
 
 def test_a_long_sweep_prints_its_results_as_they_are_measured(tmp_path):
-    eager = "import hpcdist.cli.main as cli, hpcdist.sweep.run as run; run.LIVE_AFTER = 0; cli.main()"
+    eager = "import hpcdist.cli.main as cli, hpcdist.sweep.printer as p; p.LIVE_AFTER = 0; cli.main()"
     done = run(tmp_path, "-n", "2", sys.executable, "-c", eager, "sweep", "--max-bytes", "8", "--algorithms", "ring")
     assert done.stdout.index("# Each result as it is measured") < done.stdout.index("# Algorithm: ring")

@@ -15,6 +15,7 @@ from support.unsafe_allreduce import RINGS
 import hpcdist
 from hpcdist.errors import AgreedError
 from hpcdist.sweep import figure, record
+from hpcdist.sweep.result_files import ResultFiles
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.study import Study
 from hpcdist.train import study_rounds
@@ -138,7 +139,7 @@ STUDIED = [("only_on_two_ranks", 0), ("is_wrong_on_three_ranks", 1), ("is_wrong_
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("function", "code"), STUDIED)
 def test_a_study_marks_a_function_that_fails_on_any_count(comm, shared, monkeypatch, function, code):
-    monkeypatch.setattr(Sweep, "_draw", lambda _: [])
+    monkeypatch.setattr(ResultFiles, "draw", lambda _: [])
     name = STATEFUL + function
     asked = options(algorithms=("ring", name), sizes=(96,), max_bytes=96, library=False, study=shared, ranks=(2, 3))
     assert Study(comm, asked).run() == code

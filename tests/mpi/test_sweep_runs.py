@@ -20,6 +20,7 @@ from hpcdist.sweep import inputs, limits, record
 from hpcdist.sweep.command import sweep
 from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import LIBRARY
+from hpcdist.sweep.result_files import ResultFiles
 from hpcdist.sweep.run import Sweep
 from hpcdist.util.sampling import digits
 from hpcdist.util.stop_request import StopRequest
@@ -209,14 +210,14 @@ def test_disabled_validation_records_no_error_count(folder):
 
 
 def test_signal_to_one_rank_stops_all_and_keeps_partial_results(folder, monkeypatch):
-    real = Sweep._save
+    real = ResultFiles.save
 
-    def save_and_be_interrupted(sweep):
-        real(sweep)
-        if WORLD.rank == WORLD.size - 1 and not sweep.report.interrupted:
+    def save_and_be_interrupted(files):
+        real(files)
+        if WORLD.rank == WORLD.size - 1 and not files.report.interrupted:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(Sweep, "_save", save_and_be_interrupted)
+    monkeypatch.setattr(ResultFiles, "save", save_and_be_interrupted)
     assert Sweep(WORLD, options(json=folder / "s.json")).run() == 130
     WORLD.Barrier()
     document = json.loads((folder / "s.json").read_text())
@@ -249,8 +250,8 @@ def test_signal_during_a_file_write_is_recorded_in_the_file(folder, monkeypatch)
 
     sweep = Sweep(WORLD, options(json=folder / f"{WORLD.rank}.json"))
     monkeypatch.setattr(record, "write_json", be_interrupted)
-    with StopRequest(sweep._mark_interrupted):
-        sweep._write_json(sweep.options.json)
+    with StopRequest(sweep.files.mark_interrupted):
+        sweep.files._write_json(sweep.options.json)
     assert json.loads(sweep.options.json.read_text())["interrupted"] is True
 
 

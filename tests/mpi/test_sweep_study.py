@@ -13,7 +13,7 @@ from support.sweep_ranks import WORLD, folder
 from hpcdist.collectives.choose.table import Selection
 from hpcdist.errors import AgreedError
 from hpcdist.schedule import cost
-from hpcdist.sweep import figure, limits, memory, model, run, scaling
+from hpcdist.sweep import figure, limits, memory, model, result_files, run, scaling
 from hpcdist.sweep.measure import Bench
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.shapes import node_counts
@@ -119,7 +119,7 @@ def test_a_stop_within_a_large_size_keeps_its_finished_batches(comm, folder, for
 
 def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, folder, drawn, monkeypatch, capsys):
     seen = []
-    monkeypatch.setattr(run, "REDRAW", 0)
+    monkeypatch.setattr(result_files, "REDRAW", 0)
     at_second_size(
         monkeypatch, 2, lambda: seen.append((capsys.readouterr().out, measured(folder / "sweep.json"), [*drawn]))
     )
