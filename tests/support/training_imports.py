@@ -18,6 +18,7 @@ UNUSED_FEATURES = (
     *("data.workers", "data.from_code", "data.encoding", "models.convnet", "models.transformer", "algorithms.rails"),
     *("checkpoint.collective", "train.output.tensorboard", "optim.noise", "algorithms.mistakes"),
     *("train.step.codec_report", "train.data_copies", "collectives.run.explicit.thread"),
+    *("train.data_code", "train.data_evaluation", "train.back_end"),
 )
 
 TRAIN = """

@@ -18,8 +18,9 @@ from train_commands import folder, hpcdist  # noqa: F401
 from hpcdist.data import copies, data_file, importing
 from hpcdist.data.source import blocks_by_name
 from hpcdist.train import data_copies, run
-from hpcdist.train.inputs import data_metadata, open_data
+from hpcdist.train.inputs import open_data
 from hpcdist.train.reporter import Reporter
+from hpcdist.train.saving.state import data_metadata
 from hpcdist.train.settings.config import Config
 from hpcdist.util import caches, notes
 
@@ -241,7 +242,7 @@ def test_a_stored_run_keeps_its_windows(monkeypatch, limit, is_recorded):
     with monkeypatch.context() as patch:
         patch.setattr(data_copies, "read_from_copy", use_windows)  # as up to 0.11.0
         if not is_recorded:
-            patch.setattr("hpcdist.train.inputs.windows_metadata", lambda data: {})
+            patch.setattr("hpcdist.train.saving.state.windows_metadata", lambda data: {})
         train("whole", epochs=2)
         train()
     monkeypatch.setattr(copies, "LIMIT", limit)

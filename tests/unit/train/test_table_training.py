@@ -15,7 +15,9 @@ from train_commands import folder, hpcdist
 from hpcdist import checkpoint
 from hpcdist.data.dataset import Dataset, store
 from hpcdist.data.validation import validate_all
-from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
+from hpcdist.train.data_evaluation import open_for_evaluation
+from hpcdist.train.inputs import open_data
+from hpcdist.train.saving.state import data_metadata
 from hpcdist.train.settings.config import Config
 
 __all__ = ["folder"]  # fixtures
