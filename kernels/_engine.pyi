@@ -29,7 +29,7 @@ class Engine:
     fused: Any  # gets `buffer`, `out`, `op` and `algorithm` of an all-reduce of a list or dict, until `clear_entries`
 
     def __new__(cls, mpi: tuple, layout: tuple, /) -> Engine:
-        """`mpi` is a `transport.Library`, and `layout` a `Layout`."""
+        """`mpi` is a `transport.EngineLibrary`, and `layout` an `EngineLayout`."""
 
     def bind(self, program: Program, arguments: tuple, /) -> None:
         """Set the program and the arguments for `begin` and `run`."""

@@ -24,7 +24,7 @@ from hpcdist.util.paths import named_file
 from hpcdist.util.user_code import describe_failure, load_function, names_code
 
 if TYPE_CHECKING:
-    from hpcdist.algorithms.mistakes import Source
+    from hpcdist.algorithms.mistakes import CodePlace
 
 ScheduleFactory = Callable[..., Schedule]
 F = TypeVar("F", bound=Callable[..., Any])  # a `ScheduleFactory`, or a function of (comm, buffer)
@@ -100,7 +100,7 @@ def is_supported(algorithm: str | Callable[..., Any], size: int) -> bool:
     Raises:
         ValueError: If the algorithm cannot be loaded, or its declaration fails.
     """
-    from hpcdist.algorithms.mistakes import Source
+    from hpcdist.algorithms.mistakes import CodePlace
 
     if isinstance(algorithm, str):
         name = without_digest(algorithm)
@@ -110,16 +110,16 @@ def is_supported(algorithm: str | Callable[..., Any], size: int) -> bool:
         ranks = getattr(algorithm, SUPPORTS, None)
     if not callable(ranks):
         return ranks is None or size in ranks
-    with Source(f"{name} for {size} rank{'s' * (size != 1)}").at(ranks).running():
+    with CodePlace(f"{name} for {size} rank{'s' * (size != 1)}").at(ranks).running():
         return bool(ranks(size))
 
 
-def source_of(name: str, size: int) -> Source:
+def source_of(name: str, size: int) -> CodePlace:
     """Return the place where the user-defined algorithm `name` is defined, for errors about `size` ranks."""
-    from hpcdist.algorithms.mistakes import Source
+    from hpcdist.algorithms.mistakes import CodePlace
 
     base = without_digest(name)
-    return Source(f"{base} for {size} rank{'s' * (size != 1)}").at(function_of(base))
+    return CodePlace(f"{base} for {size} rank{'s' * (size != 1)}").at(function_of(base))
 
 
 def is_custom(name: str) -> bool:
@@ -288,12 +288,12 @@ def settled(algorithm: Any, size: int, topology: Sequence[int] | None) -> str:
     """
     if not isinstance(algorithm, Schedule) and not is_custom(str(algorithm)):
         return str(algorithm)
-    from hpcdist.algorithms.mistakes import Source, guarded, verify_guarded
+    from hpcdist.algorithms.mistakes import CodePlace, guarded, verify_guarded
 
     given = isinstance(algorithm, Schedule)
     name = str(algorithm.name if given else algorithm)
     try:
-        source = Source(name)
+        source = CodePlace(name)
         schedule = guarded(algorithm, size, source) if given else make(name, size, topology)
         is_named = not given and name == without_digest(name)
         source = source_of(name, size) if is_named else source

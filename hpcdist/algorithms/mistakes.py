@@ -30,7 +30,7 @@ _LIBRARIES = (_PACKAGE, "<frozen ", *(f"{sysconfig.get_path(name)}/" for name in
 
 
 @dataclass(frozen=True)
-class Source:
+class CodePlace:
     """A place in the code of a user's algorithm.
 
     Attributes:
@@ -43,7 +43,7 @@ class Source:
     file: str = ""
     line: int = 0
 
-    def at(self, function: Any) -> Source:
+    def at(self, function: Any) -> CodePlace:
         """Return the place where the user defined `function`, or this place if the user did not."""
         if isinstance(function, StoredRows):
             return self._moved(function.file, function.line)
@@ -53,8 +53,8 @@ class Source:
         code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
         return self._moved(code.co_filename, code.co_firstlineno) if code else self
 
-    def _moved(self, file: str, line: int) -> Source:
-        return Source(self.subject, file, line) if file and not file.startswith(_PACKAGE) else self
+    def _moved(self, file: str, line: int) -> CodePlace:
+        return CodePlace(self.subject, file, line) if file and not file.startswith(_PACKAGE) else self
 
     @property
     def prefix(self) -> str:
@@ -75,7 +75,7 @@ class Source:
             for frame, line in traceback.walk_tb(error.__traceback__):
                 file = frame.f_code.co_filename
                 if file == self.file or not file.startswith(_LIBRARIES):
-                    place = Source(self.subject, file, line)
+                    place = CodePlace(self.subject, file, line)
             raise place.error(f"{type(error).__name__}: {error}".removesuffix(": ")) from error
 
 
@@ -85,7 +85,7 @@ class _GuardedRows:
 
     make: Callable[[int | None], Any]
     number: int
-    source: Source
+    source: CodePlace
 
     def __call__(self, rank: int | None) -> Rows:
         with self.source.running():
@@ -109,7 +109,7 @@ def _brief(value: Any) -> str:
     return repr(value) if value is None or isinstance(value, int | float) else f"a value of type {type(value).__name__}"
 
 
-def guarded(schedule: Any, size: int, source: Source) -> Schedule:
+def guarded(schedule: Any, size: int, source: CodePlace) -> Schedule:
     """Check that a user's `schedule` declares an all-reduce on `size` ranks, and return it with guarded steps.
 
     No transfers are generated here. A step of the result raises `ScheduleError` if the user's step fails.
@@ -138,7 +138,7 @@ def guarded(schedule: Any, size: int, source: Source) -> Schedule:
     return replace(schedule, size=size, chunks=int(schedule.chunks), steps=steps)
 
 
-def _guarded_step(step: Any, number: int, source: Source) -> Step:
+def _guarded_step(step: Any, number: int, source: CodePlace) -> Step:
     if not isinstance(step, Step):
         raise source.error(f"step {number} must be a Step, such as Step.of(rows), got {_brief(step)}")
     if not callable(step.make):
@@ -151,7 +151,7 @@ def _guarded_step(step: Any, number: int, source: Source) -> Step:
     return replace(step, make=_GuardedRows(step.make, number, source))
 
 
-def verify_guarded(schedule: Schedule, source: Source) -> None:
+def verify_guarded(schedule: Schedule, source: CodePlace) -> None:
     """Verify a result of `guarded`, including the transfers that its steps generate for single ranks.
 
     Raises:

@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 import h5py  # after mpi4py: otherwise parallel HDF5 loads the MPI it was built with as a second library
 
 from hpcdist.checkpoint import hdf5, layout, part
-from hpcdist.checkpoint.hdf5 import ALIGNMENT, Layout
+from hpcdist.checkpoint.hdf5 import ALIGNMENT, FileLayout
 from hpcdist.checkpoint.layout import row_nbytes, rows_of, shapes_of
 from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share, shares
@@ -93,7 +93,7 @@ def write_collective(path: Path, comm: MPI.Intracomm, arrays: Mapping[str, NDArr
         AgreedError: On all ranks, if the disk is full or a rank cannot open the file or read its rows back. With a
             single rank, also if a transfer fails.
     """
-    placed: Layout = on_root(comm, lambda: _prepare(path, hdf5.lay_out(arrays)))
+    placed: FileLayout = on_root(comm, lambda: _prepare(path, hdf5.lay_out(arrays)))
     file = on_all(comm, lambda: h5py.File(path, "r+", driver="mpio", comm=comm))
     with _abort_on_error(comm, path, file):
         _write_rows(comm, file, arrays, share)
@@ -107,7 +107,7 @@ def write_collective(path: Path, comm: MPI.Intracomm, arrays: Mapping[str, NDArr
         _make_durable(path, placed.nbytes)
         is_in_doubt = False
 
-    def verify() -> dict[str, tuple[layout.Piece, ...]]:
+    def verify() -> dict[str, tuple[layout.StoredPiece, ...]]:
         nonlocal is_in_doubt
         if is_in_doubt:
             flush()
@@ -133,7 +133,7 @@ def _rewrite(path: Path, arrays: Mapping[str, NDArray], share: Share, with_struc
 
 
 @retried
-def _prepare(path: Path, placed: Layout) -> Layout:
+def _prepare(path: Path, placed: FileLayout) -> FileLayout:
     """Create and preallocate the shared checkpoint file, and write its HDF5 metadata.
 
     Return the array offsets and the file size.
@@ -150,7 +150,7 @@ def _prepare(path: Path, placed: Layout) -> Layout:
             file.seek(offset)
             file.write(raw)
         file.truncate(placed.nbytes)
-    return Layout({}, placed.offsets, placed.nbytes)
+    return FileLayout({}, placed.offsets, placed.nbytes)
 
 
 def _reserve(descriptor: int, path: Path, nbytes: int) -> None:
@@ -234,8 +234,8 @@ def _make_durable(path: Path, nbytes: int) -> None:
 
 
 def _read_back(
-    path: Path, placed: Layout, name: str, values: NDArray, first: int, end: int
-) -> tuple[layout.Piece, ...]:
+    path: Path, placed: FileLayout, name: str, values: NDArray, first: int, end: int
+) -> tuple[layout.StoredPiece, ...]:
     """Read back the rows that this rank wrote, verify them, and return their manifest entries.
 
     The check is needed because Open MPI's ompio layer can lose write errors.

@@ -28,7 +28,7 @@ from h5py._objects import phil
 from numpy.typing import NDArray
 
 from hpcdist._version import require
-from hpcdist.checkpoint.layout import Piece, dataset_path
+from hpcdist.checkpoint.layout import StoredPiece, dataset_path
 from hpcdist.util.atomic_files import opened
 from hpcdist.util.storage import TRANSIENT
 
@@ -122,7 +122,7 @@ class SparseMemoryFile(io.RawIOBase):
 
 
 @dataclass(frozen=True)
-class Layout:
+class FileLayout:
     """The byte layout of an HDF5 file: metadata by offset, the offset of each uncompressed array, and the file size."""
 
     structures: Mapping[int, bytes]
@@ -136,7 +136,7 @@ class Virtual(NamedTuple):
     source: str
     shape: tuple[int, ...]
     dtype: str
-    spans: Iterable[Piece]
+    spans: Iterable[StoredPiece]
 
 
 def lay_out(
@@ -144,7 +144,7 @@ def lay_out(
     compression: str = "none",
     attributes: Mapping[str, Any] | None = None,
     virtual: Mapping[str, Virtual] | None = None,
-) -> Layout:
+) -> FileLayout:
     """Compute the metadata and array offsets of an HDF5 file that holds `arrays`, without writing to disk.
 
     Uncompressed arrays only get a contiguous byte range, so only their `shape` and `dtype` are used.
@@ -161,7 +161,7 @@ def lay_out(
                 offsets[name] = offset
         for name, each in (virtual or {}).items():
             add_virtual(file, name, each)
-    return Layout(memory.written, offsets, memory.nbytes)
+    return FileLayout(memory.written, offsets, memory.nbytes)
 
 
 def add_virtual(file: h5py.File, name: str, array: Virtual) -> None:
@@ -223,7 +223,7 @@ def _compress(file: h5py.File, name: str, values: NDArray) -> None:
 Block = tuple[int, memoryview]  # offset in the file, bytes
 
 
-def write(path: Path, layout: Layout, arrays: Mapping[str, NDArray], rate: int = 0) -> None:
+def write(path: Path, layout: FileLayout, arrays: Mapping[str, NDArray], rate: int = 0) -> None:
     """Write and fsync a new HDF5 file. `layout` must have been computed for `arrays`.
 
     Raises:
@@ -254,7 +254,7 @@ def _paced(blocks: Iterable[Block], rate: int) -> Iterator[Block]:
             due = max(due, time.monotonic() - BEHIND) + len(part) / rate
 
 
-def write_blocks(path: Path, layout: Layout, blocks: Iterable[Block], rate: int = 0) -> None:
+def write_blocks(path: Path, layout: FileLayout, blocks: Iterable[Block], rate: int = 0) -> None:
     """Write and fsync a new HDF5 file from its precomputed layout and (file offset, bytes) blocks of array data.
 
     `rate` limits the write rate in bytes per second; 0 means no limit.

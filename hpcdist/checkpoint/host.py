@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import Piece, rows_of
+from hpcdist.checkpoint.layout import StoredPiece, rows_of
 from hpcdist.device import Event, accelerator_of
 from hpcdist.device.transfers import restore_into
 
@@ -103,7 +103,7 @@ class RestoreBuffers:
         self._into = into
         self._held: dict[tuple[str, int], NDArray] = {}
 
-    def memory(self, name: str, piece: Piece) -> NDArray:
+    def memory(self, name: str, piece: StoredPiece) -> NDArray:
         """Return the host buffer that receives the row range `piece` of the array `name`.
 
         Repeated calls return the same buffer until `deliver` is called.
@@ -113,11 +113,11 @@ class RestoreBuffers:
             return rows
         return self._held.setdefault((name, piece.start), np.empty(rows.shape, rows.dtype))
 
-    def nbytes(self, name: str, piece: Piece) -> int:
+    def nbytes(self, name: str, piece: StoredPiece) -> int:
         """Return the size in bytes of the row range `piece` of the array `name`."""
         return int(rows_of(self._into[name], piece.start, piece.stop).nbytes)
 
-    def deliver(self, name: str, piece: Piece) -> None:
+    def deliver(self, name: str, piece: StoredPiece) -> None:
         """Copy the restored row range `piece` from its host buffer to the device array `name`, and free the buffer.
 
         Does nothing for a host array, which is restored in place.

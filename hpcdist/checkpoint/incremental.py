@@ -16,7 +16,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import Piece, digest
+from hpcdist.checkpoint.layout import StoredPiece, digest
 from hpcdist.util.storage import days_old
 
 MOST = 2  # maximum linked file bytes per reused byte; bounds the stale data that a link keeps on disk
@@ -25,9 +25,9 @@ PAYS = 0.5  # minimum fraction of a writer's bytes that must be unchanged
 SLACK = 4 << 20  # bytes allowed on top of that for HDF5 metadata and alignment
 HEAD = 64 << 10  # leading bytes of a piece that are compared first; if they differ, the piece has changed
 
-Pieces = Mapping[str, tuple[Piece, ...]]
+Pieces = Mapping[str, tuple[StoredPiece, ...]]
 Heads = Mapping[str, tuple[str, ...]]  # array -> digest of the first bytes of each of its pieces
-Kept = dict[tuple[str, int], Piece]  # (array, first row) -> existing piece that holds these rows
+Kept = dict[tuple[str, int], StoredPiece]  # (array, first row) -> existing piece that holds these rows
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ def keep_unchanged(folder: Path, pieces: Pieces, row_nbytes: Mapping[str, int], 
     return {place: replace(old, file=names[old.file]) for place, old in same.items()}
 
 
-def _same(pieces: Pieces, previous: PreviousCheckpoint) -> Iterator[tuple[str, Piece, Piece]]:
+def _same(pieces: Pieces, previous: PreviousCheckpoint) -> Iterator[tuple[str, StoredPiece, StoredPiece]]:
     """Yield (array name, new entry, old entry) for each row range whose checksum matches the previous checkpoint."""
     for name, new in pieces.items():
         before = {(old.start, old.stop, old.digest): old for old in previous.pieces.get(name, ())}
@@ -93,7 +93,7 @@ def _same(pieces: Pieces, previous: PreviousCheckpoint) -> Iterator[tuple[str, P
                 yield name, piece, old
 
 
-def _nbytes(piece: Piece, row_nbytes: int) -> int:
+def _nbytes(piece: StoredPiece, row_nbytes: int) -> int:
     return (piece.stop - piece.start) * row_nbytes
 
 

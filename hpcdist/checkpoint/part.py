@@ -32,8 +32,8 @@ from hpcdist.checkpoint.layout import (
     STATE,
     ArrayEntry,
     Manifest,
-    Piece,
     Shapes,
+    StoredPiece,
     digest,
     row_nbytes,
     rows,
@@ -98,7 +98,7 @@ def write_part(
     return replace(part, heads=heads)
 
 
-def pieces_of(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
+def pieces_of(file: str, values: NDArray, first: int, end: int) -> Iterator[StoredPiece]:
     """Split `values`, rows [first, end) of an array, into checksummed row ranges for the checkpoint manifest.
 
     An array without rows gives one empty range.
@@ -108,14 +108,14 @@ def pieces_of(file: str, values: NDArray, first: int, end: int) -> Iterator[Piec
         yield replace(piece, digest=digest(own))
 
 
-def _cut(file: str, values: NDArray, first: int, end: int) -> Iterator[Piece]:
+def _cut(file: str, values: NDArray, first: int, end: int) -> Iterator[StoredPiece]:
     """Split rows [first, end) of an array into ranges of at most 64 MiB (or one row), without checksums yet."""
     most = max(1, layout.PIECE // max(1, row_nbytes(values)))
     for start in range(first, end, most) or [first]:
-        yield Piece(file, start - first, start, min(end, start + most), digest="")
+        yield StoredPiece(file, start - first, start, min(end, start + most), digest="")
 
 
-def _rows_of(pieces: Sequence[Piece], values: NDArray) -> Iterator[NDArray]:
+def _rows_of(pieces: Sequence[StoredPiece], values: NDArray) -> Iterator[NDArray]:
     """Yield a view of `values` for each row range in `pieces`."""
     return (rows_of(values, piece.at, piece.at + piece.stop - piece.start) for piece in pieces)
 
@@ -179,7 +179,7 @@ def _write_changed(
     """
     file = shard_name(0, 1) if file == STATE else file  # with several files, state.h5 is needed for the index
     changed: dict[str, NDArray] = {}
-    written: dict[str, tuple[Piece, ...]] = {}
+    written: dict[str, tuple[StoredPiece, ...]] = {}
     for name, values in arrays.items():
         new = [piece for piece in pieces[name] if (name, piece.start) not in kept]
         if new:
@@ -194,14 +194,14 @@ def _write_changed(
     return WriterResult({**part.files, **sizes}, whole)
 
 
-def _packed(file: str, pieces: Sequence[Piece]) -> Iterator[Piece]:
+def _packed(file: str, pieces: Sequence[StoredPiece]) -> Iterator[StoredPiece]:
     at = 0
     for piece in pieces:
         yield replace(piece, file=file, at=at)
         at += piece.stop - piece.start
 
 
-def read_back(path: Path, offset: int, name: str, pieces: Sequence[Piece], values: NDArray) -> None:
+def read_back(path: Path, offset: int, name: str, pieces: Sequence[StoredPiece], values: NDArray) -> None:
     """Read back rows of the array `name` from a newly written file, to detect write errors that MPI-IO did not report.
 
     `pieces` gives the row ranges and their checksums. They are stored contiguously from byte `offset`.
@@ -238,7 +238,7 @@ def assemble(
     Raises:
         ValueError: The written row ranges do not cover every row of an array exactly once.
     """
-    written: dict[str, list[Piece]] = defaultdict(list)
+    written: dict[str, list[StoredPiece]] = defaultdict(list)
     for part in parts:
         for name, own in part.pieces.items():
             written[name] += own
@@ -270,7 +270,7 @@ def write_index(
             _add(file, name, entry)
         for name, target in (links or {}).items():
             file[name] = h5py.ExternalLink(*target)
-    hdf5.write(folder / STATE, hdf5.Layout(memory.written, {}, memory.nbytes), {})
+    hdf5.write(folder / STATE, hdf5.FileLayout(memory.written, {}, memory.nbytes), {})
     return memory.nbytes
 
 

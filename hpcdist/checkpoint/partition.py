@@ -11,7 +11,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from hpcdist.checkpoint.layout import STATE, ArrayEntry, Piece, Shapes, row_nbytes, rows, rows_of, shapes_of, shard_name
+from hpcdist.checkpoint.layout import (
+    STATE,
+    ArrayEntry,
+    Shapes,
+    StoredPiece,
+    row_nbytes,
+    rows,
+    rows_of,
+    shapes_of,
+    shard_name,
+)
 
 LEAST = 4 << 20  # minimum bytes per writer; below this, an extra file costs more than it saves
 PER_NODE = 4  # default maximum of writers per node; a few saturate its link to the file system
@@ -111,16 +121,16 @@ def own_rows(arrays: Mapping[str, NDArray], share: Share) -> dict[str, NDArray]:
     return {name: rows_of(arrays[name], first, end) for name, (first, end) in share.items()}
 
 
-class Block(NamedTuple):
+class ReadBlock(NamedTuple):
     """Consecutive `rows` of a `piece` of the array `name`, which the rank `reader` reads in one call."""
 
     reader: int
     name: str
-    piece: Piece
-    rows: Piece
+    piece: StoredPiece
+    rows: StoredPiece
 
 
-def rounds_of(entries: Mapping[str, ArrayEntry], topology: Sequence[int]) -> list[list[Block]]:
+def rounds_of(entries: Mapping[str, ArrayEntry], topology: Sequence[int]) -> list[list[ReadBlock]]:
     """Give the readers even, consecutive ranges of the arrays' bytes, and return their blocks for each round.
 
     A row belongs to the reader and the round of its first byte. All nodes of `topology` get as many readers, in turn,
@@ -135,7 +145,7 @@ def rounds_of(entries: Mapping[str, ArrayEntry], topology: Sequence[int]) -> lis
     share = max(1, math.ceil(total / readers))
     longest = ROUND * ROUNDS // min(max(len(node_sizes), ROUNDS), MANY_READERS)  # an exchange should cover many nodes
     per_round = min(longest, math.ceil(max(ROUND, share) / ROUNDS))
-    rounds: list[list[Block]] = [[] for _ in range(math.ceil(share / per_round))]
+    rounds: list[list[ReadBlock]] = [[] for _ in range(math.ceil(share / per_round))]
     offset = 0
     for name, entry in entries.items():
         nbytes = row_nbytes(entry)
@@ -146,7 +156,7 @@ def rounds_of(entries: Mapping[str, ArrayEntry], topology: Sequence[int]) -> lis
                 left = min(share - within, per_round - within % per_round)
                 stop = min(piece.stop, start + math.ceil(left / nbytes))
                 part = replace(piece, at=piece.at + start - piece.start, start=start, stop=stop)
-                rounds[within // per_round].append(Block(ranks[reader], name, piece, part))
+                rounds[within // per_round].append(ReadBlock(ranks[reader], name, piece, part))
                 offset += (stop - start) * nbytes
                 start = stop
     return rounds

@@ -30,7 +30,7 @@ from hpcdist.controller.trace import Program
 from hpcdist.errors import ArgumentError, HostError
 from hpcdist.graph.graph import Compute
 from hpcdist.timeline.chrome import COMPUTES, Event
-from hpcdist.transport.keyed import Key
+from hpcdist.transport.keyed import MessageKey
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import Backoff
 
@@ -388,7 +388,7 @@ class Dispatcher:
             calls = [(rank, *call) for rank, found in self._calls.items() for call in found]
         first = min((began for *_, began, _ in calls), default=0.0)
         return [
-            Event(rank, name, COMPUTES, Key(0, run, node, 0, 0, 0, rank), began - first, ended - first)
+            Event(rank, name, COMPUTES, MessageKey(0, run, node, 0, 0, 0, rank), began - first, ended - first)
             for rank, name, run, node, began, ended in sorted(calls, key=lambda call: call[-2])
         ]
 

@@ -25,7 +25,7 @@ from hpcdist.data.files import below, raise_if_outage
 from hpcdist.data.header import check_size
 from hpcdist.data.labels import CLASSIFICATION, REGRESSION, Task
 from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
-from hpcdist.data.source import ALL, Source, Stream, blocks_of, converted
+from hpcdist.data.source import ALL, Source, StreamedArray, blocks_of, converted
 from hpcdist.data.validation import LARGEST_FLOAT, check_finite
 from hpcdist.util import text_files
 from hpcdist.util.host.cgroups import available_memory
@@ -367,13 +367,13 @@ def _combined(
     return Source({part: (samples[part], y) for part, y in zip(parts, by_part, strict=True)}, names, notes)
 
 
-def _samples(what: str, x: NDArray, may_be_complex: bool) -> NDArray | Stream:
+def _samples(what: str, x: NDArray, may_be_complex: bool) -> NDArray | StreamedArray:
     if not x.ndim or x.dtype.kind not in ("bfiuc" if may_be_complex else "bfiu") or 0 in x.shape:
         raise DataError(f"{what} is {x.dtype} {x.shape}; samples must be real numbers with shape [n, ...]")
     checked = _checked(what, x.view(np.uint8) if x.dtype.kind == "b" else x, "samples")
     if x.ndim > 1:
         return checked
-    return Stream(
+    return StreamedArray(
         (len(x), 1),
         checked.dtype,
         lambda: (block[:, np.newaxis] for block in blocks_of(checked)),
@@ -381,7 +381,7 @@ def _samples(what: str, x: NDArray, may_be_complex: bool) -> NDArray | Stream:
     )
 
 
-def _checked(what: str, values: Any, role: str) -> NDArray | Stream:
+def _checked(what: str, values: Any, role: str) -> NDArray | StreamedArray:
     """Return `values` if they are finite. If they are in a file, return a stream that checks each block."""
     check_size(what, values.shape)
     if values.dtype.kind not in "fc":
@@ -400,7 +400,7 @@ def _checked(what: str, values: Any, role: str) -> NDArray | Stream:
         return block
 
     if not isinstance(values, np.ndarray):
-        return Stream(values.shape, values.dtype, blocks, rows=rows)
+        return StreamedArray(values.shape, values.dtype, blocks, rows=rows)
     deque(blocks(), maxlen=0)
     return values
 
@@ -418,7 +418,7 @@ def _is_array_valued(y: NDArray) -> bool:
     return y.dtype.kind == "c" or not (y.shape[1:] == (1,) or _is_one_hot(y))
 
 
-def _array_targets(what: str, y: NDArray, shape: tuple[int, ...], task: Task) -> Stream:
+def _array_targets(what: str, y: NDArray, shape: tuple[int, ...], task: Task) -> StreamedArray:
     """Validate array-valued targets. They keep their dtype unless it contradicts the task."""
     if y.shape != shape or y.dtype.kind not in "bfiuc":
         raise DataError(f"{what} is {y.dtype} {y.shape}; one target for each sample needs numbers of shape {shape}")

@@ -15,7 +15,7 @@ from pathlib import Path
 from hpcdist.checkpoint.fence import acquired
 from hpcdist.data import importing
 from hpcdist.data.files import COPY_NAME
-from hpcdist.data.importing import Contents
+from hpcdist.data.importing import FileContents
 from hpcdist.data.validation import CopiedSamples
 from hpcdist.util.atomic_files import DIGITS
 from hpcdist.util.caches import why_unwritable
@@ -59,7 +59,7 @@ class Copy:
         self._new_folders += takewhile(lambda folder: not exists(folder), self._absolute.parents)
         make_folder(self.path.parent)
 
-    def write(self, contents: Contents) -> None:
+    def write(self, contents: FileContents) -> None:
         """Write the file, which only its owner may read, or raise `NoCopyError` if there is no space."""
         folder = self.path.parent
         nbytes = contents.layout.nbytes

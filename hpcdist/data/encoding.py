@@ -107,7 +107,7 @@ class Label(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     unit: Unit = ""
 
 
-class Split(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SampleSplit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How the `rows` with a label were split: the fraction in the test set, and the seed that chose them."""
 
     rows: int
@@ -135,7 +135,7 @@ class Encoding(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     columns: tuple[Column, ...]
     label: Label
     width: int
-    split: Split
+    split: SampleSplit
     decimal: Literal["", ".", ","] = ""
     dates: Literal["", "day-first", "month-first"] | None = None
     signs: tuple[tuple[int, str], ...] | None = None

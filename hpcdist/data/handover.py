@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.transport.node_memory import Block, create_anonymous
+from hpcdist.transport.node_memory import SharedBlock, create_anonymous
 
 LEAST_SHARED = 128 << 10  # bytes; a smaller array is faster in the pipe, and keeping it then keeps no large one
 
@@ -127,7 +127,7 @@ def receive(pipe: Connection) -> Any:
     if not descriptors:
         raise OSError(errno.EMFILE, "no file descriptor is free for its shared memory; check ulimit -n")
     try:
-        memory = Block(descriptors[0], places[-1].stop, 1).segment(0)
+        memory = SharedBlock(descriptors[0], places[-1].stop, 1).segment(0)
     finally:
         os.close(descriptors[0])
     return pickle.loads(pickled, buffers=[memory[place] for place in places])

@@ -14,7 +14,7 @@ from hpcdist.data import data_file, hdf5_arrays, importing
 from hpcdist.data.data_file import DataFile
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.files import Checked, SourceFiles, close_file, open_file
-from hpcdist.data.importing import Contents
+from hpcdist.data.importing import FileContents
 from hpcdist.data.tables.table_options import TableOptions
 
 
@@ -64,7 +64,7 @@ class _ImportedFile(DataFile):
 class _UnwrittenFile(SparseMemoryFile):
     """The bytes of a contiguous HDF5 file with these `contents`, of which each read computes only its own."""
 
-    def __init__(self, contents: Contents) -> None:
+    def __init__(self, contents: FileContents) -> None:
         super().__init__()
         self._contents = contents
         self.written = dict(contents.layout.structures)

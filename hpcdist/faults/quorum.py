@@ -37,7 +37,7 @@ class Quorum(NamedTuple):
 
     Attributes:
         number: Sequence number; increases with every quorum.
-        epoch: Increases whenever the set of ranks changes, like the epoch of `transport.keyed.Key`.
+        epoch: Increases whenever the set of ranks changes, like the epoch of `transport.keyed.MessageKey`.
         ranks: The member ranks, in ascending order.
         agreed: True if no member requested this quorum with `agrees=False`.
     """

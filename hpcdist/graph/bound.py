@@ -22,10 +22,10 @@ from hpcdist.errors import GraphError
 from hpcdist.graph.events import event_of
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.order import ExecutorAction, in_order
-from hpcdist.schedule.program import Memory, Operation, OpKind
+from hpcdist.schedule.program import AddressSpace, Operation, OpKind
 from hpcdist.timeline.chrome import Event
-from hpcdist.transport import Request
-from hpcdist.transport.keyed import CountedRequest, Key, KeyedReceive, KeyedTransport
+from hpcdist.transport import PersistentRequest
+from hpcdist.transport.keyed import CountedRequest, KeyedReceive, KeyedTransport, MessageKey
 from hpcdist.util.backoff import wait_until
 
 
@@ -74,12 +74,12 @@ class BoundGraph(BoundCalls):
         self.program, self.epoch = program, epoch
         self._transport, self._tag = transport, tag
         self._accelerator, self._stream = accelerator, accelerator.stream() if accelerator else None
-        self._memory = Memory(*_slots(program, arrays or {}, accelerator))
+        self._memory = AddressSpace(*_slots(program, arrays or {}, accelerator))
         self.arrays = {key: self._memory.array(argument) for key, argument in program.arrays.items()}
-        self.requests: list[Request] = []
+        self.requests: list[PersistentRequest] = []
         messages = [op for op in program.operations if op.kind in (OpKind.SEND, OpKind.RECV)]
         keys = [(epoch, 0, *op.key, transport.rank if op.kind is OpKind.SEND else op.peer) for op in messages]
-        self._keys = np.array(keys, np.int64).reshape(len(messages), len(Key._fields))
+        self._keys = np.array(keys, np.int64).reshape(len(messages), len(MessageKey._fields))
         free = iter(self._keys)
         self._as_caller = copy_context().run
         self._wrong_count = ""
@@ -127,10 +127,10 @@ class BoundGraph(BoundCalls):
         finally:
             self.computing = False
 
-    def _message(self, op: Operation, memory: NDArray, key: NDArray) -> Request:
+    def _message(self, op: Operation, memory: NDArray, key: NDArray) -> PersistentRequest:
         transport, tag = self._transport, self._tag  # requests must not keep `self` alive
 
-        def bound(part: NDArray) -> Request:
+        def bound(part: NDArray) -> PersistentRequest:
             if op.kind is OpKind.SEND:
                 return transport.send_keyed(key, part, op.peer, tag)
             return KeyedReceive(transport, key, part, op.peer, tag)
@@ -139,7 +139,7 @@ class BoundGraph(BoundCalls):
             staging, in_host = self._accelerator.pinned(memory.size, memory.dtype), bound
             staged = StagedSend if op.kind is OpKind.SEND else StagedReceive
 
-            def bound(part: NDArray) -> Request:
+            def bound(part: NDArray) -> PersistentRequest:
                 return staged(in_host(staging[: part.size]), stream, part, staging[: part.size])
 
         if not op.counter:
@@ -187,7 +187,7 @@ class BoundGraph(BoundCalls):
 
     def _forget(self) -> None:
         super()._forget()
-        self._memory, self.arrays = Memory(), {}
+        self._memory, self.arrays = AddressSpace(), {}
 
     # --- tracing and diagnostics ---
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hpcdist.graph.lower import GraphProgram
 from hpcdist.schedule.program import Operation, OpKind, Program
 from hpcdist.timeline.chrome import ADDS, COMPUTES, RECEIVES, SENDS, Event
-from hpcdist.transport.keyed import Key
+from hpcdist.transport.keyed import MessageKey
 
 LANE = {OpKind.COMPUTE: COMPUTES, OpKind.SEND: SENDS, OpKind.RECV: RECEIVES}
 
@@ -23,4 +23,4 @@ def event_of(
         name += f"{sender} to {op.peer if op.kind is OpKind.SEND else program.rank}"
     else:
         name += op.kind.value
-    return Event(program.rank, name, LANE.get(op.kind, ADDS), Key(epoch, run, *op.key, sender), start, end)
+    return Event(program.rank, name, LANE.get(op.kind, ADDS), MessageKey(epoch, run, *op.key, sender), start, end)

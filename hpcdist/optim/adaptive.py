@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcdist.kernels.update import UNSCALED, Coefficients, Rule, Scales
-from hpcdist.optim.optimizer import Array, Block, Optimizer
+from hpcdist.optim.optimizer import Array, Optimizer, UpdateBlock
 
 BETAS = 0.9, 0.999
 
@@ -104,18 +104,18 @@ class LAMB(Adam):
             self._update_tiles(gradient, scales, second_pass)
             return
 
-        def update_of(block: Block, step: Coefficients) -> Array:
+        def update_of(block: UpdateBlock, step: Coefficients) -> Array:
             direction = _direction(self._state_of(block), step)
             if step.decay:
                 return direction + self.parameters[block.parameters] * step.decay
             return direction
 
-        def advance(block: Block) -> Array:
+        def advance(block: UpdateBlock) -> Array:
             step = self._coefficients_of(block, by_group)
             _update_moments(self._scaled(gradient[block.parameters], scales), self._state_of(block), step)
             return update_of(block, step)
 
-        def apply(block: Block) -> None:
+        def apply(block: UpdateBlock) -> None:
             step = self._coefficients_of(block, by_group)
             self.parameters[block.parameters] -= update_of(block, step) * step.rate
 

@@ -19,7 +19,7 @@ FIRST_AXIS, LAST_AXIS = 0, -1  # the output axis of a weight: in PyTorch, and in
 
 
 @dataclass(frozen=True)
-class Layer:
+class LayerRange:
     """A range of a flat parameter buffer: one parameter tensor, or the shard of it that a rank owns.
 
     Attributes:
@@ -57,7 +57,7 @@ def is_on_gpu(array: Any) -> bool:
     return accelerator_of(array) is not None
 
 
-def layers_of(shapes: Mapping[str, tuple[int, ...]], alignment: int = 1) -> tuple[Layer, ...]:
+def layers_of(shapes: Mapping[str, tuple[int, ...]], alignment: int = 1) -> tuple[LayerRange, ...]:
     """Return the position of each parameter tensor in a flat buffer that stores tensors of these shapes in order.
 
     Each begins at a multiple of `alignment` elements. The padding between them belongs to no layer, and holds zeros.
@@ -67,12 +67,12 @@ def layers_of(shapes: Mapping[str, tuple[int, ...]], alignment: int = 1) -> tupl
     for number, (name, shape) in enumerate(shapes.items()):
         start += -start % alignment
         stop = start + math.prod(shape)
-        layers.append(Layer(name, number, start, stop, start, shape))
+        layers.append(LayerRange(name, number, start, stop, start, shape))
         start = stop
     return tuple(layers)
 
 
-def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]], lanes: int = 1) -> tuple[Layer, ...]:
+def owned(layers: Sequence[LayerRange], ranges: Iterable[tuple[int, int]], lanes: int = 1) -> tuple[LayerRange, ...]:
     """Return the shards of `layers` that a rank owns, given its (start, stop) `ranges` of the flat parameter buffer.
 
     The offsets of a shard in that buffer and in the state are equal modulo `lanes`, which vector loads need.
@@ -85,7 +85,7 @@ def owned(layers: Sequence[Layer], ranges: Iterable[tuple[int, int]], lanes: int
             stop = min(end, layer.stop)
             if start < stop:
                 state_offset += (start - state_offset) % lanes
-                shards.append(Layer(layer.name, layer.number, start, stop, state_offset, layer.shape))
+                shards.append(LayerRange(layer.name, layer.number, start, stop, state_offset, layer.shape))
                 state_offset += stop - start
     return tuple(shards)
 
@@ -114,7 +114,7 @@ def views(flat: np.ndarray, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, 
     return {name: piece.reshape(shape) for (name, shape), piece in zip(shapes.items(), pieces, strict=True)}
 
 
-def flattened(arrays: Mapping[str, np.ndarray], layers: Sequence[Layer]) -> np.ndarray:
+def flattened(arrays: Mapping[str, np.ndarray], layers: Sequence[LayerRange]) -> np.ndarray:
     """Return a new vector with the `arrays` at the places of `layers`, and zeros between. Empty layers take none."""
     dtype = np.result_type(*{array.dtype for array in arrays.values()})
     flat = np.zeros_like(arrays[layers[0].name], dtype, order="C", shape=layers[-1].stop)

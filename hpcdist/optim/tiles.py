@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.kernels.average import WIDENED_DTYPES
-from hpcdist.optim.layers import Layer
+from hpcdist.optim.layers import LayerRange
 
 Tiles = NDArray[np.int64]  # [tiles, 4]
 START, STOP, LAYER, STATE = range(4)  # the columns: a range of the flat buffer, its layer, and its offset in the state
@@ -19,7 +19,7 @@ NATIVE = -1  # the format of an array that has the parameters' dtype
 UNCACHED = 32 << 20  # bytes; the start of a larger buffer has left the caches by the time its end is written
 
 
-def tile_table(layers: Sequence[Layer], size: int = WHOLE) -> Tiles:
+def tile_table(layers: Sequence[LayerRange], size: int = WHOLE) -> Tiles:
     """Cut each layer into tiles of at most `size` elements. An empty layer has one empty tile."""
     rows = [
         (start, min(start + size, layer.stop), layer.number, layer.at + start - layer.start)

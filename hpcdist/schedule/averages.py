@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from hpcdist.schedule.ir import Schedule, Transfer, each_chunk
 
 
-class Scaling(IntEnum):
+class FusedScaling(IntEnum):
     """Which of those divisions the reductions do on the way, in place of a pass of their own. The bits are the same."""
 
     SEPARATE = 0  # none, for an executor whose reductions take no factors

@@ -10,18 +10,18 @@ from collections.abc import Iterator, Sequence
 
 from hpcdist.schedule.hierarchy import groups_of
 from hpcdist.schedule.ir import Rows, Schedule, Transfer
-from hpcdist.schedule.unbound import INBOXES, MAILBOXES, NOWHERE, Action, Instruction, Node, Place, Region
+from hpcdist.schedule.unbound import INBOXES, MAILBOXES, NOWHERE, Action, Instruction, Neighborhood, Place, Region
 
 _INBOXES = [Place(Region.MAILBOX, number) for number in range(INBOXES)]
 _OUTBOXES = [Place(Region.MAILBOX, number) for number in range(INBOXES, MAILBOXES)]
 
 
-def barrier_phases(node: Node) -> int:
+def barrier_phases(node: Neighborhood) -> int:
     """Return the number of phases that a flag barrier takes."""
     return len(node.levels) + 1 + bool(node.levels)
 
 
-def flag_barrier(node: Node, first: int = 1, step: int = 0) -> list[Instruction]:
+def flag_barrier(node: Neighborhood, first: int = 1, step: int = 0) -> list[Instruction]:
     """Return a barrier of all neighbors that starts at the phase `first`.
 
     Each leader gathers its group and reports to the next level. The top leaders meet each other and release the rest.

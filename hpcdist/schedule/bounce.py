@@ -23,9 +23,9 @@ from hpcdist.schedule.unbound import (
     CACHE_LINE,
     LAST_PHASE,
     Action,
-    Contents,
+    DataLocation,
     Instruction,
-    Node,
+    Neighborhood,
     Place,
     Region,
     Stage,
@@ -85,7 +85,7 @@ class _Cells(NamedTuple):
 
 
 def bounce_stage(
-    transfers: Transfers, node: Node, contents: Contents, count: int, itemsize: int, on_mismatch: Action
+    transfers: Transfers, node: Neighborhood, contents: DataLocation, count: int, itemsize: int, on_mismatch: Action
 ) -> Stage | None:
     """Return this rank's stage for `transfers`, and update `contents`. Return None if messages must carry them.
 
@@ -117,11 +117,11 @@ class _Lowering:
     Attributes:
         merged: The number of the schedule's chunks that always move together.
         chunks: The merged chunks that the steps move. All tables here have a column for each of these only.
-        written: `Contents.written`, for those chunks.
+        written: `DataLocation.written`, for those chunks.
         used: The number of cells in each neighbor's bank.
     """
 
-    def __init__(self, transfers: Transfers, node: Node, contents: Contents) -> None:
+    def __init__(self, transfers: Transfers, node: Neighborhood, contents: DataLocation) -> None:
         self._transfers, self._node, self._region, size = transfers, node, contents.region, len(node.ranks)
         rows = Rows.concatenate([*transfers.steps.values()])
         self.merged = int(

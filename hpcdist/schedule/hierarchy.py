@@ -9,7 +9,7 @@ from itertools import pairwise
 import numpy as np
 
 from hpcdist.schedule.ir import Ints
-from hpcdist.schedule.unbound import Node
+from hpcdist.schedule.unbound import Neighborhood
 from hpcdist.util.host.placement import numbered
 
 RADIX = 8  # the most members of a group, and so the most flags that a rank reads at one level
@@ -111,10 +111,10 @@ class Hierarchy:
         """Return the ranks of `count` consecutive nodes, node by node and in ascending order."""
         return self._by_node[self._first[node] : self._first[node + count]]
 
-    def node_of(self, rank: int, bank_nbytes: int) -> Node:
+    def node_of(self, rank: int, bank_nbytes: int) -> Neighborhood:
         """Return the view that `rank` has of its node, whose banks have `bank_nbytes`."""
         ranks = tuple(self.members(self.nodes[rank]).tolist())
-        return Node(ranks, ranks.index(rank), self.levels(self.nodes[rank]), bank_nbytes)
+        return Neighborhood(ranks, ranks.index(rank), self.levels(self.nodes[rank]), bank_nbytes)
 
     def rank_at(self, node: Ints, neighbor: Ints) -> Ints:
         """Return the ranks that have the numbers `neighbor` on the nodes `node`."""

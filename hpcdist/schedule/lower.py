@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcdist.schedule.averages import FirstUses, Scaling, completed_sums, prescale_for
+from hpcdist.schedule.averages import FirstUses, FusedScaling, completed_sums, prescale_for
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import NO_ROWS, Rows, Schedule, Transfer
 from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
@@ -115,7 +115,7 @@ class _Lowering:
         steps: Sequence[int],
         piece: int,
         alignment: int,
-        scaling: Scaling,
+        scaling: FusedScaling,
     ) -> None:
         self.schedule = schedule
         self.rank = rank
@@ -142,7 +142,7 @@ class _Lowering:
         self._prescale = prescale_for(schedule.size) if average and not at_once else 1
         needs_final_division = schedule.size % self._prescale != 0
         self.sums = completed_sums(schedule, rank) if needs_final_division else {}
-        self._scaling = scaling if self._prescale > 1 else Scaling.SEPARATE
+        self._scaling = scaling if self._prescale > 1 else FusedScaling.SEPARATE
         self._scales_in_reach = bool(self._scaling) and reach.adds_inputs
         self._first_uses = cache(partial(FirstUses, schedule))  # by sender
 
@@ -424,7 +424,9 @@ class _Lowering:
     def _is_sent_unscaled(self, step: int, message: _Message) -> bool:
         """Return whether the receiver scales `message`, as it adds it."""
         row = message.row
-        return self._scaling is Scaling.AT_RECEIVERS and row.reduce and self._first_uses(row.src).is_first(step, row)
+        return (
+            self._scaling is FusedScaling.AT_RECEIVERS and row.reduce and self._first_uses(row.src).is_first(step, row)
+        )
 
     def _is_unscaled(self, step: int, rank: int, message: _Message) -> bool:
         """Return whether the reduction of `message` must scale the operand that it reads in the memory of `rank`."""
@@ -558,7 +560,7 @@ def lower(
     steps: Sequence[int] | None = None,
     piece: int = 0,
     alignment: int = 1,
-    scaling: Scaling = Scaling.SEPARATE,
+    scaling: FusedScaling = FusedScaling.SEPARATE,
 ) -> Program:
     """Translate a schedule into one rank's program: its sends, receives and local operations, with dependencies.
 

@@ -14,7 +14,7 @@ from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.order import ExecutorAction, in_order
 from hpcdist.schedule.program import HERE, Location, Operation, OpKind, Program
-from hpcdist.schedule.unbound import Action, Contents, Instruction, Place, Region, Stage, copies
+from hpcdist.schedule.unbound import Action, DataLocation, Instruction, Place, Region, Stage, copies
 
 # Returns the instructions of a barrier, given the number of earlier barriers, the step and a free message index.
 Barrier = Callable[[int, int, int], list[Instruction]]
@@ -51,7 +51,7 @@ class Units(NamedTuple):
         return cls(chunk_map, lengths, per_chunk, capacity, needed > per_chunk)
 
 
-def message_stage(program: Program, units: Units, contents: Contents, barrier: Barrier | None = None) -> Stage:
+def message_stage(program: Program, units: Units, contents: DataLocation, barrier: Barrier | None = None) -> Stage:
     """Return the stage for `program`, which was lowered in `units`, and update `contents`.
 
     A program that accesses its neighbors' arrays needs a `barrier`, and all of its data must be in the output already.
@@ -95,10 +95,10 @@ class _Translation:
     """Assigns the ranges of a program's operations to regions.
 
     Attributes:
-        written: `Contents.written`, for each unit.
+        written: `DataLocation.written`, for each unit.
     """
 
-    def __init__(self, program: Program, units: Units, contents: Contents, barrier: Barrier | None) -> None:
+    def __init__(self, program: Program, units: Units, contents: DataLocation, barrier: Barrier | None) -> None:
         self._program, self._units, self._region, self._barrier = program, units, contents.region, barrier
         self.written = np.repeat(contents.written, units.per_chunk)
         self._instructions: list[Instruction] = []

@@ -208,7 +208,7 @@ class Program:
         return self.inbox_start + self.inbox
 
 
-class Memory:
+class AddressSpace:
     """A rank's linear address space, made of consecutive arrays that may have different dtypes."""
 
     def __init__(self, *arrays: NDArray | None) -> None:

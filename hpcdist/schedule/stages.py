@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcdist.schedule.averages import Scaling, completed_sums, prescale_for
+from hpcdist.schedule.averages import FusedScaling, completed_sums, prescale_for
 from hpcdist.schedule.barriers import barrier_phases, flag_barrier, message_barrier, scattering_barrier
 from hpcdist.schedule.bounce import Transfers, bounce_stage
 from hpcdist.schedule.hierarchy import groups_of
@@ -23,9 +23,9 @@ from hpcdist.schedule.unbound import (
     LAST_PHASE,
     NOWHERE,
     Action,
-    Contents,
+    DataLocation,
     Instruction,
-    Node,
+    Neighborhood,
     Place,
     Region,
     Stage,
@@ -62,7 +62,7 @@ def lower_unbound(
     rank: int,
     sizes: Sizes,
     average: bool = False,
-    node: Node | None = None,
+    node: Neighborhood | None = None,
     single_copy: bool = False,
 ) -> UnboundProgram:
     """Translate a schedule into the unbound program of `rank`.
@@ -79,8 +79,8 @@ def lower_unbound(
     if node and single_copy and (direct := _single_copy(schedule, node)):
         return direct
     delivered, stages, inbox = schedule.delivered_to(rank), list[Stage](), 0
-    contents = Contents(np.zeros(schedule.chunks, bool), _written_region(schedule, rank, average))
-    scaling = Scaling.IN_SUMS if any(step.is_local for step in schedule.steps) else Scaling.AT_RECEIVERS
+    contents = DataLocation(np.zeros(schedule.chunks, bool), _written_region(schedule, rank, average))
+    scaling = FusedScaling.IN_SUMS if any(step.is_local for step in schedule.steps) else FusedScaling.AT_RECEIVERS
     for steps, local in _phases(schedule, node):
         stage = None
         if local and node:
@@ -130,7 +130,7 @@ def _written_region(schedule: Schedule, rank: int, average: bool) -> Region:
     return Region.TARGET
 
 
-def _phases(schedule: Schedule, node: Node | None) -> Iterator[tuple[list[int], dict[int, Rows]]]:
+def _phases(schedule: Schedule, node: Neighborhood | None) -> Iterator[tuple[list[int], dict[int, Rows]]]:
     """Yield each run of local steps with the node's transfers between neighbors, and each other run with none."""
     is_alone = node is not None and len(node.ranks) == schedule.size
     is_local = [node is not None and (is_alone or step.is_local) for step in schedule.steps]
@@ -162,7 +162,7 @@ def lower_zero_copy(
     rank: int,
     sizes: Sizes,
     reach: Reach,
-    barrier: Node | Schedule,
+    barrier: Neighborhood | Schedule,
     average: bool = False,
     reads_input: bool = False,
 ) -> UnboundProgram:
@@ -179,7 +179,7 @@ def lower_zero_copy(
     """
 
     def instructions(earlier: int, step: int, message: int) -> list[Instruction]:
-        if isinstance(barrier, Node):
+        if isinstance(barrier, Neighborhood):
             return flag_barrier(barrier, 1 + earlier * barrier_phases(barrier), step)
         return [
             instruction._replace(step=step)
@@ -198,9 +198,9 @@ def lower_zero_copy(
         average=average,
         reads_input=reads_input,
         at_once=True,
-        scaling=Scaling.IN_SUMS,
+        scaling=FusedScaling.IN_SUMS,
     )
-    stages = [message_stage(program, units, Contents(everything, Region.TARGET), instructions)]
+    stages = [message_stage(program, units, DataLocation(everything, Region.TARGET), instructions)]
     if not program.reads_input:
         stages.insert(0, Stage(tuple(copies(0, everything, Region.SOURCE, Region.TARGET)), schedule.chunks))
     return UnboundProgram(schedule, tuple(stages), inbox=program.inbox * units.capacity)
@@ -218,7 +218,7 @@ class CheckPattern(NamedTuple):
         between: Their all-reduce; see `message_barrier`.
     """
 
-    node: Node | None
+    node: Neighborhood | None
     leaders: Sequence[int]
     between: Schedule
 
@@ -268,11 +268,11 @@ def scattering_with_check(schedule: Schedule, rank: int, sizes: Sizes, average: 
     scatter = Stage((*check, Instruction(Action.VERDICT), *unload), schedule.chunks)
     units = sizes.units(schedule)
     program = lower(schedule, rank, units.chunk_map, units.segments, steps=range(half, 2 * half))
-    gather = message_stage(program, units, Contents(own, Region.TARGET))
+    gather = message_stage(program, units, DataLocation(own, Region.TARGET))
     return UnboundProgram(schedule, (scatter, gather), work=sizes.length)
 
 
-def _barrier_stage(node: Node, *then: Action) -> Stage:
+def _barrier_stage(node: Neighborhood, *then: Action) -> Stage:
     return Stage((*flag_barrier(node), *map(Instruction, then)), uses_banks=True)
 
 
@@ -292,18 +292,18 @@ def _to_leaders(groups: Sequence[Sequence[int]]) -> Rows:
     return Rows.of([src for src, _ in pairs], [dst for _, dst in pairs], 0, reduce=True)
 
 
-def _payload_stage(steps: Sequence[Rows], node: Node, chunks: int, sizes: Sizes, on_mismatch: Action) -> Stage:
+def _payload_stage(steps: Sequence[Rows], node: Neighborhood, chunks: int, sizes: Sizes, on_mismatch: Action) -> Stage:
     """Return a stage that moves the whole CHECK region between neighbors."""
     everything = np.ones(chunks, bool)
     whole = {number: replace(rows, count=rows.count * chunks) for number, rows in enumerate(steps) if len(rows)}
-    transfers, contents = Transfers(whole, chunks, 0, everything), Contents(everything.copy(), Region.CHECK)
+    transfers, contents = Transfers(whole, chunks, 0, everything), DataLocation(everything.copy(), Region.CHECK)
     stage = bounce_stage(transfers, node, contents, sizes.length, sizes.itemsize, on_mismatch)
     if stage is None:
         raise ValueError(f"banks of {node.bank_nbytes} bytes are too small for elements of {sizes.itemsize} bytes")
     return stage
 
 
-def _single_copy(schedule: Schedule, node: Node) -> UnboundProgram | None:
+def _single_copy(schedule: Schedule, node: Neighborhood) -> UnboundProgram | None:
     """Return this rank's program, or None unless the schedule only copies single chunks, in one step on one node.
 
     The cells hold the addresses of the senders' inputs, and the receivers copy from there with a system call. A sender

@@ -169,7 +169,7 @@ class UnboundProgram(NamedTuple):
     inbox: int = 0
 
 
-class Node(NamedTuple):
+class Neighborhood(NamedTuple):
     """The ranks that share memory with one rank.
 
     Attributes:
@@ -186,7 +186,7 @@ class Node(NamedTuple):
 
 
 @dataclass
-class Contents:
+class DataLocation:
     """The location of a rank's current data, while its program is built.
 
     Attributes:

@@ -21,7 +21,7 @@ from hpcdist.device.overlaps import tied_pairs
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree, agree_on
 from hpcdist.optim.choice import OPTIMIZERS
-from hpcdist.optim.layers import Layer, is_on_gpu
+from hpcdist.optim.layers import LayerRange, is_on_gpu
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.policy import NOISE_SCALE_POLICY, POLICIES
 from hpcdist.optim.precision import TYPES
@@ -87,7 +87,7 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
 
 
 def setting_warnings(
-    settings: Settings, layers: Sequence[Layer], sampler: DistributedSampler | None, ranks: int
+    settings: Settings, layers: Sequence[LayerRange], sampler: DistributedSampler | None, ranks: int
 ) -> Iterator[str]:
     """Yield a warning for each valid setting that has no effect, or another than it names."""
     given = settings.hyperparameters

@@ -15,7 +15,7 @@ from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.collectives.agree.signature import signature_of
 from hpcdist.collectives.call import calls
 from hpcdist.collectives.choose.auto import ENVIRONMENT
-from hpcdist.collectives.choose.choice import Source
+from hpcdist.collectives.choose.choice import ChoiceSource
 from hpcdist.collectives.choose.decide import decide_together
 from hpcdist.collectives.plan.capabilities import gather
 from hpcdist.device.host import CPU
@@ -47,7 +47,7 @@ def table_selects_messages(
     info, table, _ = gather(transport, signature, None, private, None, selection or None)
     # On one node, only a measurement on these very ranks is worth the copies.
     is_one_node = len(set(transport.topology)) == 1
-    trusted_sources = Source.EXACT_RULE if is_one_node else Source.RULES
+    trusted_sources = ChoiceSource.EXACT_RULE if is_one_node else ChoiceSource.RULES
     for count in sorted({bucket.stop - bucket.start for bucket in buckets}):
         decision = decide_together(transport, replace(info, signature=replace(signature, count=count)), table)
         if decision.source in trusted_sources and not is_shared(decision.signature.algorithm):

@@ -18,7 +18,7 @@ import numpy as np
 from hpcdist.checkpoint.migration import CODEC_MARK, DGC_MARK, HOOK_MARK, ZeroIfAbsent
 from hpcdist.collectives.choose.rounding import DIRECT
 from hpcdist.device.transfers import on_host
-from hpcdist.optim.layers import FIRST_AXIS, LAST_AXIS, Layer
+from hpcdist.optim.layers import FIRST_AXIS, LAST_AXIS, LayerRange
 from hpcdist.sgd.entries import ASSIGNED_RATE, MISSED, Entries
 from hpcdist.sgd.gradients import CODEC
 from hpcdist.sgd.reduction import methods
@@ -154,7 +154,7 @@ def _warning(codec: str, reducer: Reducer, output_axis: int | None) -> str:
     return f"hpcdist: warning: the stored run continues with a corrected method: {change}"
 
 
-def _layers_of(reducer: Reducer) -> list[Layer]:
+def _layers_of(reducer: Reducer) -> list[LayerRange]:
     return [layer for bucket in reducer.buckets for layer in bucket.layers]
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from mpi4py import MPI
 
 from hpcdist.algorithms.table import family_of
-from hpcdist.optim.layers import Layer, layers_of, owned
+from hpcdist.optim.layers import LayerRange, layers_of, owned
 from hpcdist.sgd.reduction.buckets import Bucket
 
 Range = tuple[int, int]
@@ -41,9 +41,9 @@ class Partition:
     """
 
     comm: MPI.Intracomm
-    layers: Sequence[Layer]
+    layers: Sequence[LayerRange]
     groups: Sequence[Group]
-    whole: Sequence[Layer] | None = None
+    whole: Sequence[LayerRange] | None = None
 
     @property
     def holds_all(self) -> bool:

@@ -10,7 +10,7 @@ from hpcdist.optim.policy import ONE_CYCLE, ONE_CYCLE_MOMENTUM
 from hpcdist.sgd.reduction import methods
 
 if TYPE_CHECKING:
-    from hpcdist.optim.layers import Layer
+    from hpcdist.optim.layers import LayerRange
 
 HEAVY_BALL = {"sgd": 0.0, "momentum": 0.9, "nesterov": 0.9, "lars": 0.9, "rmsprop": 0.0}  # with their default momentum
 ONE_BIT_MOMENTUM = 0.7  # the most that tolerates the delay of error feedback; see docs/methods.md
@@ -49,7 +49,7 @@ def codec_warnings(codec: str, first_step: int, steps: int | None, replicas: int
         )
 
 
-def layer_warnings(optimizer: str, has_decay: bool, layers: Iterable[Layer]) -> Iterator[str]:
+def layer_warnings(optimizer: str, has_decay: bool, layers: Iterable[LayerRange]) -> Iterator[str]:
     """Warn of the settings that apply only to matrices, if the model has none."""
     if all(layer.plain for layer in layers):
         reason = "no effect, because no parameter has two or more axes"

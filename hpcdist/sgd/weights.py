@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcdist._version import require
 from hpcdist.checkpoint.shards import Shard
-from hpcdist.optim.layers import Layer
+from hpcdist.optim.layers import LayerRange
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.precision import TYPES, LossScale
 from hpcdist.sgd.entries import Entries, load_entries
@@ -37,7 +37,12 @@ class Weights:
     """
 
     def __init__(
-        self, master: Array, layers: Sequence[Layer], precision: str, loss_scale: float = 0.0, autocast: bool = False
+        self,
+        master: Array,
+        layers: Sequence[LayerRange],
+        precision: str,
+        loss_scale: float = 0.0,
+        autocast: bool = False,
     ) -> None:
         self._autocast = autocast
         dtype = master.dtype if master.itemsize == 8 else TYPES[precision]
@@ -48,7 +53,7 @@ class Weights:
         self._up_to_date: set[str] = set()  # layers of `compute`
         self.move_to(master, layers)
 
-    def move_to(self, master: Array, layers: Sequence[Layer]) -> None:
+    def move_to(self, master: Array, layers: Sequence[LayerRange]) -> None:
         """Use another buffer with another layout from now on."""
         self.master = master
         self.layers = {layer.name: layer for layer in layers}

@@ -25,7 +25,7 @@ BLOCKING = "call:"  # precedes an algorithm that is timed through `hpcdist.allre
 
 
 @dataclass(frozen=True)
-class Collective:
+class SweptCollective:
     """Description of a collective that a sweep can measure.
 
     Attributes:
@@ -66,7 +66,7 @@ def _algorithms(collective: str) -> tuple[str, ...]:
 
 PHASES = names(Trait.FLAT | Trait.SHARDS)
 COLLECTIVES = {
-    ALLREDUCE: Collective(
+    ALLREDUCE: SweptCollective(
         "all-reduce",
         "MPI_Allreduce",
         (*algorithms.ALLREDUCE, algorithms.SHARED),
@@ -74,16 +74,16 @@ COLLECTIVES = {
         reduces=True,
         parted=False,
     ),
-    "reduce_scatter": Collective(
+    "reduce_scatter": SweptCollective(
         "reduce-scatter", "MPI_Reduce_scatter_block", _algorithms("reduce_scatter"), reduces=True
     ),
-    "allgather": Collective("all-gather", "MPI_Allgather", _algorithms("allgather")),
-    "bcast": Collective("broadcast", "MPI_Bcast", _algorithms("bcast"), (IN_PLACE,), passes=0, parted=False),
-    "reduce": Collective("reduce", "MPI_Reduce", _algorithms("reduce"), passes=0, reduces=True, parted=False),
-    "gather": Collective("gather", "MPI_Gather", _algorithms("gather"), (OUT_OF_PLACE,)),
-    "scatter": Collective("scatter", "MPI_Scatter", _algorithms("scatter"), (OUT_OF_PLACE,)),
-    "alltoall": Collective("all-to-all", "MPI_Alltoall", _algorithms("alltoall"), (OUT_OF_PLACE,)),
-    PINGPONG: Collective("ping-pong (one way)", "MPI_Send", (), (OUT_OF_PLACE,), passes=0, parted=False),
+    "allgather": SweptCollective("all-gather", "MPI_Allgather", _algorithms("allgather")),
+    "bcast": SweptCollective("broadcast", "MPI_Bcast", _algorithms("bcast"), (IN_PLACE,), passes=0, parted=False),
+    "reduce": SweptCollective("reduce", "MPI_Reduce", _algorithms("reduce"), passes=0, reduces=True, parted=False),
+    "gather": SweptCollective("gather", "MPI_Gather", _algorithms("gather"), (OUT_OF_PLACE,)),
+    "scatter": SweptCollective("scatter", "MPI_Scatter", _algorithms("scatter"), (OUT_OF_PLACE,)),
+    "alltoall": SweptCollective("all-to-all", "MPI_Alltoall", _algorithms("alltoall"), (OUT_OF_PLACE,)),
+    PINGPONG: SweptCollective("ping-pong (one way)", "MPI_Send", (), (OUT_OF_PLACE,), passes=0, parted=False),
 }
 
 

@@ -36,7 +36,7 @@ class Point:
         return f"{format_bytes(self.nbytes)} {self.dtype.name} {self.op}"
 
 
-class Block(NamedTuple):
+class ValueBlock(NamedTuple):
     """A short range of a buffer, and a function that generates its values."""
 
     where: slice
@@ -68,7 +68,7 @@ class ReferenceData:
             case _:
                 return slice(0, self.point.count)
 
-    def before(self, rank: int) -> list[Block]:
+    def before(self, rank: int) -> list[ValueBlock]:
         """Return the input buffer of `rank`. Elements that the rank does not contribute hold a filler byte pattern."""
         own = self.given(rank)
         return self._filler(0, own.start) + self._input(rank, own, own.start) + self._filler(own.stop, self.point.count)
@@ -83,7 +83,7 @@ class ReferenceData:
             case _:
                 return slice(None)
 
-    def after(self, rank: int) -> list[Block]:
+    def after(self, rank: int) -> list[ValueBlock]:
         """Return the expected result of the collective on `rank`.
 
         It has the elements that `result` selects. For a ping-pong it is the filler pattern, which is what a rank that
@@ -110,22 +110,22 @@ class ReferenceData:
             case _:
                 return self.reduced(whole)
 
-    def reduced(self, source: slice) -> list[Block]:
+    def reduced(self, source: slice) -> list[ValueBlock]:
         """Return the elements `source` of the reduction of all ranks' inputs."""
         return self._blocks(partial(numbers.expected, self.size), source, 0)
 
-    def _filler(self, start: int, stop: int) -> list[Block]:
+    def _filler(self, start: int, stop: int) -> list[ValueBlock]:
         return self._blocks(_poison, slice(start, stop), start)
 
-    def _input(self, rank: int, source: slice, offset: int = 0) -> list[Block]:
+    def _input(self, rank: int, source: slice, offset: int = 0) -> list[ValueBlock]:
         return self._blocks(partial(numbers.inputs, rank, self.size), source, offset)
 
-    def _blocks(self, generate: Callable[..., NDArray], source: slice, offset: int) -> list[Block]:
+    def _blocks(self, generate: Callable[..., NDArray], source: slice, offset: int) -> list[ValueBlock]:
         """Return the blocks that hold the elements `source` of a generated buffer, placed from `offset` onwards."""
         blocks = []
         for low, high in numbers.blocks(source.stop - source.start):
             values = partial(generate, high - low, self.point.dtype, self.point.op, self.seed, source.start + low)
-            blocks.append(Block(slice(offset + low, offset + high), values))
+            blocks.append(ValueBlock(slice(offset + low, offset + high), values))
         return blocks
 
 

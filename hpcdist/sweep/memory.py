@@ -40,7 +40,7 @@ PLOTTING = 128 << 20  # bytes for Matplotlib on rank 0
 SAMPLE = 16  # elements per chunk; enough to determine the ratio of scratch size to buffer size
 
 
-class Memory(NamedTuple):
+class MemoryUse(NamedTuple):
     """Bytes in host memory and on the GPU. Of the latter, explicit code takes `temporary` from CuPy's own pool."""
 
     host: int
@@ -73,7 +73,7 @@ class Footprint:
         """Return the number of benchmark cases that may be open at once."""
         return max(1, OPEN_SCRATCH // max(point.nbytes, *self._scratch(point)))
 
-    def peak(self, point: Point) -> Memory:
+    def peak(self, point: Point) -> MemoryUse:
         """Return the most memory in use while `point` is measured."""
         options = self._options
         cases = len(options.names) * len(options.segments) * len(self._paths) * len(options.what.placements)
@@ -87,11 +87,11 @@ class Footprint:
         workspaces = sum(name.startswith(BLOCKING) for name in options.names)
         buffers = (BUFFERS + bool(options.explicit) + workspaces) * point.nbytes
         if HOST in self._paths:
-            return Memory(self._overhead + host + buffers)
+            return MemoryUse(self._overhead + host + buffers)
         on_device = DEVICE_OVERHEAD + open_cases * scratch.device + buffers
-        return Memory(self._overhead + host, on_device, point.nbytes if options.explicit else 0)
+        return MemoryUse(self._overhead + host, on_device, point.nbytes if options.explicit else 0)
 
-    def _scratch(self, point: Point) -> Memory:
+    def _scratch(self, point: Point) -> MemoryUse:
         """Return the most memory that one open case holds."""
         wide = accumulator_format(point.dtype, point.op, at_once=False)
         nbytes = wide.each * wide.dtype.itemsize * point.count
@@ -99,7 +99,7 @@ class Footprint:
         if HOST in self._paths:
             partial_results = 0 if point.collective in (ALLREDUCE, PINGPONG) else nbytes
             inbox = max(self._host_inboxes(nbytes), default=0)
-            return Memory(accumulator + partial_results + max(inbox, self._unknown_inbox(nbytes)))
+            return MemoryUse(accumulator + partial_results + max(inbox, self._unknown_inbox(nbytes)))
         pinned = [point.nbytes * (1 if IN_PLACE in self._options.what.placements else 2)]  # for staging MPI's call
         on_device = [self._unknown_inbox(nbytes)]
         for program in self._programs:
@@ -108,7 +108,7 @@ class Footprint:
                 pinned.append(boxes)
             if not program.staged or self._is_layered:  # within a node, messages may bypass the host
                 on_device.append(program.inbox * nbytes // program.chunk_map.count)
-        return Memory(max(*pinned, self._unknown_inbox(2 * nbytes)), accumulator + max(on_device))
+        return MemoryUse(max(*pinned, self._unknown_inbox(2 * nbytes)), accumulator + max(on_device))
 
     def _host_inboxes(self, nbytes: int) -> Iterator[int]:
         """Yield the inbox size of each plan on host buffers, which works through a large buffer in rounds."""
@@ -126,7 +126,7 @@ class Footprint:
 
 
 def check(
-    comm: MPI.Intracomm, topology: Sequence[int], need: Memory, nbytes: int, accelerator: Accelerator | None
+    comm: MPI.Intracomm, topology: Sequence[int], need: MemoryUse, nbytes: int, accelerator: Accelerator | None
 ) -> None:
     """Check that each rank can have the memory that it will `need` for sizes up to `nbytes`. Collective over `comm`.
 
@@ -155,7 +155,7 @@ def _problem_on_node(needs: Sequence[int]) -> str | None:
     return None
 
 
-def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: Memory) -> str | None:
+def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: MemoryUse) -> str | None:
     """Allocate the memory on trial. All ranks hold theirs at the same time, because they may share a GPU."""
     trials = [partial(accelerator.empty, need.device, np.uint8)]
     if accelerator.identity in SEEN_BY_MPI:  # no failed trial may stay in the pool
@@ -174,7 +174,7 @@ def _problem_on_gpu(comm: MPI.Intracomm, accelerator: Any, need: Memory) -> str 
     return f"up to {format_bytes(need.device)} on this rank's GPU, which has less than that free"
 
 
-def _reserve(accelerator: Any, need: Memory) -> object:
+def _reserve(accelerator: Any, need: MemoryUse) -> object:
     """Allocate one block in each pool, which all sizes share. A later sweep of a study adds only what it lacks."""
     nbytes = need.device - need.temporary
     block = accelerator.empty(nbytes if nbytes > 2 * accelerator.unused_bytes() else need.temporary, np.uint8)

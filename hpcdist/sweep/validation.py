@@ -13,7 +13,7 @@ from xxhash import xxh3_128_digest
 
 from hpcdist.sweep.buffers import Buffers
 from hpcdist.sweep.collectives import ALLREDUCE
-from hpcdist.sweep.contents import Block, ReferenceData
+from hpcdist.sweep.contents import ReferenceData, ValueBlock
 
 
 @dataclass(frozen=True)
@@ -37,11 +37,11 @@ class Mismatch:
 class Expected(NamedTuple):
     """The expected contents of a buffer: its blocks, and the digest of each."""
 
-    blocks: Sequence[Block]
+    blocks: Sequence[ValueBlock]
     digests: Sequence[bytes]
 
     @classmethod
-    def of(cls, blocks: Sequence[Block]) -> Expected:
+    def of(cls, blocks: Sequence[ValueBlock]) -> Expected:
         """Generate each block once, for its digest."""
         return cls(blocks, [_digest(block.values()) for block in blocks])
 
@@ -73,7 +73,7 @@ def expected_result(comm: MPI.Intracomm, contents: ReferenceData) -> Expected:
     return Expected(blocks, [by_rank[index % comm.size][index // comm.size] for index in range(len(blocks))])
 
 
-def load(buffers: Buffers, buffer: Any, blocks: Sequence[Block]) -> Expected:
+def load(buffers: Buffers, buffer: Any, blocks: Sequence[ValueBlock]) -> Expected:
     """Write `blocks` into `buffer`, and return them as its expected contents."""
     digests = []
     for block in blocks:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcdist.transport.keyed import Key
+from hpcdist.transport.keyed import MessageKey
 from hpcdist.util import atomic_files
 
 LANES = COMPUTES, SENDS, RECEIVES, ADDS, MESSAGES, WAITS = (
@@ -29,7 +29,7 @@ class Event(NamedTuple):
     rank: int
     name: str
     lane: str
-    key: Key
+    key: MessageKey
     start: float
     end: float
 

@@ -22,7 +22,7 @@ from hpcdist.timeline.chrome import (
     write_records,
 )
 from hpcdist.timeline.events import CALLS, PHASES, Timeline, of_kind
-from hpcdist.transport.keyed import Key
+from hpcdist.transport.keyed import MessageKey
 from hpcdist.util.recorder import Kind
 
 MOST_EVENTS = 80_000  # spans, and as many details; a browser takes up to about 1 KB for each
@@ -72,7 +72,9 @@ def _records(timeline: Timeline, events: np.ndarray) -> list[dict[str, Any]]:
         if kind >= Kind.SEND:
             extra |= {"phase": PHASES[phase], "collective": timeline.names[titles[call]] if call in titles else None}
             extra |= {"peer": subject} if subject >= 0 else {}
-        key = Key(0, steps[rank], 0, step if kind >= Kind.SEND else 0, 0, 0, subject if kind == Kind.RECEIVE else rank)
+        key = MessageKey(
+            0, steps[rank], 0, step if kind >= Kind.SEND else 0, 0, 0, subject if kind == Kind.RECEIVE else rank
+        )
         name = timeline.name_of({"kind": kind, "subject": subject, "phase": phase, "step": step})
         converted.append(Event(rank, name, LANE[kind], key, start / 1e9, end / 1e9))
         extras.append(extra)

@@ -21,7 +21,7 @@ from hpcdist.data.data_file import CACHE
 from hpcdist.data.dataset import Dataset
 from hpcdist.data.files import import_command
 from hpcdist.data.imported import ImportedDataset
-from hpcdist.data.importing import Contents
+from hpcdist.data.importing import FileContents
 from hpcdist.data.tables.table_options import TableOptions
 from hpcdist.data.validation import blocks_of, validate_blocks
 from hpcdist.errors import AgreedError
@@ -49,7 +49,9 @@ def read_from_copy(comm: MPI.Intracomm, data: Dataset, folder: Path, check_folde
         folder: The folder for the copy.
         check_folder: The check of that folder on each rank.
     """
-    contents = Contents({f"{split}/{name}": data.file.rows(split, name) for split in data.sizes for name in "xy"}, {})
+    contents = FileContents(
+        {f"{split}/{name}": data.file.rows(split, name) for split in data.sizes for name in "xy"}, {}
+    )
     try:
         if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
             raise NoCopyError(excess)
@@ -94,7 +96,7 @@ def can_read_directly(comm: MPI.Intracomm, source: Path, options: TableOptions) 
     return is_small and all(comm.allgather(on_all(comm, lambda: _sees(source))))
 
 
-def _import(source: Path, options: TableOptions) -> Contents:
+def _import(source: Path, options: TableOptions) -> FileContents:
     def require_within_limit(nbytes: int) -> None:
         if excess := copies.excess(nbytes):
             raise AgreedError(
@@ -109,7 +111,9 @@ def _import(source: Path, options: TableOptions) -> Contents:
     return contents
 
 
-def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path, check_folder: FolderCheck) -> Copy:
+def _written(
+    comm: MPI.Intracomm, contents: Callable[[], FileContents], folder: Path, check_folder: FolderCheck
+) -> Copy:
     """Write rank 0's `contents` into `folder`. Return the copy once all ranks see it, or raise `NoCopyError` on all."""
     if refusal := next(filter(None, comm.allgather(_refusal(check_folder, folder))), ""):
         raise NoCopyError(refusal)

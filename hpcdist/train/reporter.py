@@ -20,7 +20,7 @@ from hpcdist.mpi.network import Observation
 from hpcdist.train.method import CheckpointState, Evaluation, Outcome, RunState
 from hpcdist.train.output import log
 from hpcdist.train.output.log import Row, Scores
-from hpcdist.train.output.record import RecordWriter, Result
+from hpcdist.train.output.record import FinalResult, RecordWriter
 from hpcdist.train.output.results import LOG, Results
 from hpcdist.train.resuming.situation import Finished, Start
 from hpcdist.train.saving.best import BestCheckpoint
@@ -241,7 +241,7 @@ class Reporter:
         if finished:
             result = finished.result
         else:
-            result = Result(state.provenance["trained_by"], self._step, state.provenance["code"], *test)
+            result = FinalResult(state.provenance["trained_by"], self._step, state.provenance["code"], *test)
         draw = on_all(
             state.comm,
             lambda: results.finish(result, numbers, self._metadata(), state.epoch_samples) if results else None,

@@ -20,7 +20,7 @@ from hpcdist.device.clock import clock_of
 from hpcdist.device.host import CPU
 from hpcdist.functions.failures import WrongFunctionError
 from hpcdist.sweep.timing import LONG_CALL
-from hpcdist.train.output.study_results import Point, Turn
+from hpcdist.train.output.study_results import StudyPoint, Turn
 from hpcdist.train.step.trainer import Trainer
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.display import Progress
@@ -35,7 +35,7 @@ UNCERTAINTY = 0.1  # of a mean, above which they are run
 EXTRA_ROUNDS = 6
 EXTRA_LENGTH = 16  # times that of a usual turn
 
-Case = tuple[Trainer, Point]
+Case = tuple[Trainer, StudyPoint]
 
 
 class Rounds:
@@ -53,7 +53,7 @@ class Rounds:
         team: MPI.Intracomm,
         cases: Sequence[Case],
         poll: Callable[[], None],
-        skip: Callable[[Point, WrongFunctionError], None],
+        skip: Callable[[StudyPoint, WrongFunctionError], None],
     ) -> None:
         self._team = team
         self._cases = cases
@@ -80,7 +80,7 @@ class Rounds:
                 seconds = [point.spread.median for _, point in self._cases]
 
     @contextmanager
-    def _skipping(self, point: Point) -> Iterator[None]:
+    def _skipping(self, point: StudyPoint) -> Iterator[None]:
         try:
             yield
         except WrongFunctionError as error:
@@ -136,7 +136,7 @@ class Rounds:
         return Turn(seconds[untimed:].tolist(), loading[untimed:].tolist(), seconds[:untimed].tolist())
 
 
-def _is_uncertain(point: Point) -> bool:
+def _is_uncertain(point: StudyPoint) -> bool:
     """Return whether the mean step has a wide spread, or may have missed stalls that the untimed steps have met."""
     step = point.spread
     everything = [seconds for turn in point.turns for seconds in (*turn.untimed, *turn.seconds)]

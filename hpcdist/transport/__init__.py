@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from numpy.typing import NDArray
 
 
-class Library(NamedTuple):
+class EngineLibrary(NamedTuple):
     """The C engine's access to the MPI library. The defaults stand for no library.
 
     Attributes:
@@ -35,7 +35,7 @@ class Library(NamedTuple):
     unused_tag: int = 0
 
 
-class Request(Protocol):
+class PersistentRequest(Protocol):
     """A persistent send or receive: bound to its buffer once, then started any number of times.
 
     After `start`, the buffer belongs to the transport until `wait` returns or `test` returns True. For a receive, both
@@ -76,10 +76,10 @@ class Transport(Protocol):
     rank: int
     size: int
 
-    def send(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def send(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent send of the contiguous array `memory` to rank `peer`."""
 
-    def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def receive(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent receive into the contiguous array `memory` from rank `peer`."""
 
 

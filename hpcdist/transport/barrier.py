@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcdist.transport import PolledRequest, Request, Transport
+from hpcdist.transport import PersistentRequest, PolledRequest, Transport
 
 
 class MessageBarrier(PolledRequest):
@@ -28,8 +28,8 @@ class MessageBarrier(PolledRequest):
         me, nothing = ranks.index(transport.rank), np.empty(0, np.uint8)
         distances = [1 << i for i in range((len(ranks) - 1).bit_length())]
         self._peers = [ranks[(me - distance) % len(ranks)] for distance in distances]
-        self._receives: list[Request] = [transport.receive(nothing, peer, tag) for peer in self._peers]
-        self._sends: list[Request] = [
+        self._receives: list[PersistentRequest] = [transport.receive(nothing, peer, tag) for peer in self._peers]
+        self._sends: list[PersistentRequest] = [
             transport.send(nothing, ranks[(me + distance) % len(ranks)], tag) for distance in distances
         ]
         self._what = what

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from hpcdist.codecs import Codec
-from hpcdist.transport import Request, Transport
+from hpcdist.transport import PersistentRequest, Transport
 
 
 class _Piece(NamedTuple):
@@ -57,11 +57,11 @@ class CodedTransport:
         """Allocate an array of zeros in the kind of memory that holds the buffer."""
         return np.zeros(count, dtype)
 
-    def sending(self, message: NDArray, peer: int, tag: int, encode: Callable[[], None]) -> Request:
+    def sending(self, message: NDArray, peer: int, tag: int, encode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent send of `message`, which `encode` fills at each start."""
         return _Coded(self.transport.send(message, peer, tag), before=encode)
 
-    def receiving(self, message: NDArray, peer: int, tag: int, decode: Callable[[], None]) -> Request:
+    def receiving(self, message: NDArray, peer: int, tag: int, decode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent receive into `message`, which calls `decode` on completion."""
         return _Coded(self.transport.receive(message, peer, tag), after=decode)
 
@@ -82,11 +82,11 @@ class CodedTransport:
         for place in [place for place in self.results if place[0] < stop and start < sum(place)]:
             del self.results[place]
 
-    def send(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def send(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent compressed send of `memory`, which must begin at element 0 of the buffer."""
         return self.at(0).send(memory, peer, tag)
 
-    def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def receive(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent compressed receive into `memory`, which must begin at element 0 of the buffer."""
         return self.at(0).receive(memory, peer, tag)
 
@@ -115,7 +115,7 @@ class CodedView:
         sizes = [piece.values.size for piece in pieces]
         return [*zip(accumulate(sizes, initial=self.start), sizes, strict=False)]
 
-    def send(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def send(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent send that encodes `memory` each time it starts."""
         coded, place = self.coded, slice(self.start, self.start + memory.size)
         message, pieces = self._pieces(memory)
@@ -151,7 +151,7 @@ class CodedView:
         coded.results.update(zip(self._places(pieces), (piece.encoded for piece in pieces), strict=True))
         return coded.sending(message, peer, tag, lambda: encode_with_feedback() if coded.codec.feedback else encode())
 
-    def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def receive(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent receive that decodes into `memory` on completion."""
         message, pieces = self._pieces(memory)
         if self._result:
@@ -169,7 +169,10 @@ class _Coded:
     """A request with hooks that run before it starts and after it completes."""
 
     def __init__(
-        self, request: Request, before: Callable[[], None] = lambda: None, after: Callable[[], None] = lambda: None
+        self,
+        request: PersistentRequest,
+        before: Callable[[], None] = lambda: None,
+        after: Callable[[], None] = lambda: None,
     ) -> None:
         self._request, self._before, self._after, self._running = request, before, after, False
         self.free = request.free

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike
 from hpcdist.codecs import Codec
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.transport import PolledRequest, Request, Transport
+from hpcdist.transport import PersistentRequest, PolledRequest, Transport
 from hpcdist.transport.coded import CodedTransport
 
 
@@ -52,7 +52,7 @@ class DeviceCodedTransport(CodedTransport):
         self._accelerator.current().record().wait()
         return array
 
-    def sending(self, message: DeviceArray, peer: int, tag: int, encode: Callable[[], None]) -> Request:
+    def sending(self, message: DeviceArray, peer: int, tag: int, encode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent send that starts once the device has run `encode`."""
         transfer_buffer = self._transfer_buffer(message, peer)
 
@@ -66,7 +66,7 @@ class DeviceCodedTransport(CodedTransport):
         request = self.transport.send(transfer_buffer, peer, tag)
         return _Message(request, begin=start, finish=lambda: None, advance=self._advance)
 
-    def receiving(self, message: DeviceArray, peer: int, tag: int, decode: Callable[[], None]) -> Request:
+    def receiving(self, message: DeviceArray, peer: int, tag: int, decode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent receive that enqueues `decode` when the caller sees it complete."""
         transfer_buffer = self._transfer_buffer(message, peer)
 
@@ -108,7 +108,7 @@ class _Message(PolledRequest):
 
     def __init__(
         self,
-        request: Request,
+        request: PersistentRequest,
         begin: Callable[[_Message], None],
         finish: Callable[[], None],
         advance: Callable[[], None],

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream
 from hpcdist.device.ipc_handles import Share
 from hpcdist.device.shared_streams import shared_streams
-from hpcdist.transport import PolledRequest, Request, TransferError
+from hpcdist.transport import PersistentRequest, PolledRequest, TransferError
 from hpcdist.transport.mpi import MpiTransport
 
 TOKEN = 512  # size of a serialized `Share` in bytes
@@ -77,7 +77,7 @@ class IpcTransport:
         self._stream = shared_streams(accelerator).peer
         self._queues: defaultdict[tuple[int, int], deque[_Receive]] = defaultdict(deque)  # by peer and tag
 
-    def send(self, memory: DeviceArray, peer: int, tag: int) -> Request:
+    def send(self, memory: DeviceArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent send of `memory` to rank `peer`."""
         if self._is_remote(peer):
             return self._transport.send(memory, peer, tag)
@@ -86,7 +86,7 @@ class IpcTransport:
         token = packed(self._accelerator.share(memory))
         return _Send(self._transport, token, memory, peer, tag)
 
-    def receive(self, memory: DeviceArray, peer: int, tag: int) -> Request:
+    def receive(self, memory: DeviceArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent receive into `memory` from rank `peer`."""
         if self._is_remote(peer):
             return self._transport.receive(memory, peer, tag)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from hpcdist.device.buffers import is_read_only
 from hpcdist.mpi.large_messages import as_bytes
-from hpcdist.transport import Request, Transport
+from hpcdist.transport import PersistentRequest, Transport
 from hpcdist.util import watchdog
 from hpcdist.util.backoff import wait_until
 
@@ -31,7 +31,7 @@ def exchanging(
         tag: Tag of all messages.
         spins: Whether the wait polls without sleeping.
     """
-    requests: list[Request] = []
+    requests: list[PersistentRequest] = []
     for bind, memories in ((transport.receive, receives), (transport.send, sends)):
         others = {peer: memory for peer, memory in memories.items() if memory.size and peer != transport.rank}
         requests += [bind(memory, peer, tag) for peer, memory in others.items()]

@@ -11,12 +11,12 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.transport import Request, TransferError
+from hpcdist.transport import PersistentRequest, TransferError
 
 NOTHING = np.iinfo(np.int64).max  # sentinel epoch: no key has been received yet
 
 
-class Key(NamedTuple):
+class MessageKey(NamedTuple):
     """The header that identifies a message.
 
     Attributes:
@@ -42,15 +42,15 @@ class Key(NamedTuple):
 
 
 class KeyedTransport(Protocol):
-    """A transport whose messages consist of an identifying header (a `Key`) followed by a payload."""
+    """A transport whose messages consist of an identifying header (a `MessageKey`) followed by a payload."""
 
     rank: int
     size: int
 
-    def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
+    def send_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent send of the identifying header `key` followed by the payload `memory`."""
 
-    def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> Request:
+    def receive_keyed(self, key: NDArray, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent receive of an identifying header into `key` and of the payload into `memory`."""
 
 
@@ -103,7 +103,7 @@ class KeyedReceive:
             return True
         if self._got[0] < self._expected[0]:
             return False
-        got, expected = (Key(*fields.tolist()) for fields in (self._got, self._expected))
+        got, expected = (MessageKey(*fields.tolist()) for fields in (self._got, self._expected))
         raise TransferError(
             f"received message ({got}) but expected ({expected}): the ranks are running different programs."
         )
@@ -119,9 +119,11 @@ class CountedRequest:
         each: Elements of `memory` per item.
     """
 
-    def __init__(self, bind: Callable[[NDArray], Request], memory: NDArray, count: NDArray, each: int) -> None:
+    def __init__(
+        self, bind: Callable[[NDArray], PersistentRequest], memory: NDArray, count: NDArray, each: int
+    ) -> None:
         self._bind, self._memory, self._count, self._each = bind, memory, count, each
-        self._request: Request | None = None
+        self._request: PersistentRequest | None = None
 
     def start(self) -> None:
         """Read the current number of items to transfer, then create and start a request of that length."""

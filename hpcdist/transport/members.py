@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.mpi.collective_errors import raise_together
-from hpcdist.transport import Library
+from hpcdist.transport import EngineLibrary
 from hpcdist.util import watchdog
 from hpcdist.util.host.cgroups import quota
 from hpcdist.util.host.placement import Placement, placement
@@ -122,9 +122,9 @@ class Members(ABC):
         """Allocate a message tag. All ranks must call this in the same order."""
         return 0
 
-    def engine_arguments(self, tag: int) -> Library | None:
+    def engine_arguments(self, tag: int) -> EngineLibrary | None:
         """Return the C engine's argument `mpi`, or None if it cannot call this MPI library."""
-        return Library()
+        return EngineLibrary()
 
     def reference_arguments(self, tag: int) -> tuple:
         """Return the communicator, the tag and a status object for the Python engine."""

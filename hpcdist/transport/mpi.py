@@ -23,7 +23,7 @@ from hpcdist.mpi.network import port_rates, uses_tcp
 from hpcdist.mpi.out_of_band import OUT_OF_BAND, Peer
 from hpcdist.mpi.quirks import create_pickle_locks, eager_limit, own_limit, own_link_rate, yields_when_idle
 from hpcdist.mpi.world import guard, leader_of, node_of
-from hpcdist.transport import Library, Request
+from hpcdist.transport import EngineLibrary, PersistentRequest
 from hpcdist.transport.members import Members, is_oversubscribed
 from hpcdist.transport.mpi_requests import OpenSends, Receive, Send
 from hpcdist.util import watchdog
@@ -145,14 +145,14 @@ class MpiTransport(Members):
         leader = leader_of(self.comm, self.node)
         return _RankInfo(leader, limit, contact, tuple(place), rate, ports, oversubscribed, problem)
 
-    def send(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def send(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent send. `memory` may be a device array if MPI is CUDA-aware."""
         memory, fill = _sendable(memory)
         with as_bytes(flat_bytes(memory)) as content:
             request = self.comm.Send_init(content, peer, tag)
             return Send(request, self._open_sends[tag], fill)
 
-    def receive(self, memory: NDArray, peer: int, tag: int) -> Request:
+    def receive(self, memory: NDArray, peer: int, tag: int) -> PersistentRequest:
         """Create a persistent receive that checks the size of the message."""
         with as_bytes(flat_bytes(memory)) as content:
             request = self.comm.Recv_init(content, peer, tag)
@@ -206,7 +206,7 @@ class MpiTransport(Members):
         """Whether ULFM is enabled."""
         return survives()
 
-    def engine_arguments(self, tag: int) -> Library | None:
+    def engine_arguments(self, tag: int) -> EngineLibrary | None:
         """See `Members.engine_arguments`."""
         library = native_library()
         comm = handle_word(self.comm)
@@ -304,13 +304,13 @@ def _sendable(memory: NDArray) -> tuple[NDArray, Callable[[], object] | None]:
 
 
 @cache
-def native_library() -> Library | None:
+def native_library() -> EngineLibrary | None:
     """Locate the C functions that mpi4py calls, or return None if one is missing."""
     names = "Isend", "Irecv", "Test", "Get_count", "Iprobe"
     addresses: dict[str, Any] = {name.lower(): address_for(MPI.__file__, f"MPI_{name}") for name in names}
     if not all(addresses.values()):
         return None
-    return Library(**addresses, has_int_handles=MPI._sizeof(MPI.Comm) == 4, byte=handle_word(MPI.BYTE))
+    return EngineLibrary(**addresses, has_int_handles=MPI._sizeof(MPI.Comm) == 4, byte=handle_word(MPI.BYTE))
 
 
 def handle_word(mpi_object: Any) -> int:

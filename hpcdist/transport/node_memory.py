@@ -39,7 +39,7 @@ _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 AllGather = Callable[[bytes], Sequence[bytes]]
 
 
-class Block:
+class SharedBlock:
     """This process's mapping of zero-filled shared memory, with a segment of `nbytes` for each of `count` processes.
 
     It stays mapped while it or an array from `segment` is referenced. Unlike an `mmap.mmap`, it holds no descriptor.
@@ -78,7 +78,7 @@ class Shared(NamedTuple):
         problems: For each process, why it failed, or None.
     """
 
-    block: Block | None
+    block: SharedBlock | None
     token: int
     problems: list[str | None]
 
@@ -149,7 +149,7 @@ def share(
                 descriptor = _receive(channel, offers[members[0]], stack)
             else:
                 _send(channel, descriptor, offers[rank], [offers[other].address for other in members[1:]])
-            block = Block(descriptor, nbytes, len(members))
+            block = SharedBlock(descriptor, nbytes, len(members))
             block.populate(index)
         except OSError as error:
             problem = _failure(what, error)

@@ -21,7 +21,7 @@ from hpcdist.device.buffers import address_of
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import format_ranks, raise_together
 from hpcdist.transport.members import Members
-from hpcdist.transport.node_memory import Block, share, whole_pages
+from hpcdist.transport.node_memory import SharedBlock, share, whole_pages
 from hpcdist.util.sizes import format_bytes
 
 LINE = 128  # bytes per plan for flags: two cache lines
@@ -39,7 +39,7 @@ class SharedMemoryError(AgreedError):
         return next(filter(None, self.problems), str(self))
 
 
-class Place(NamedTuple):
+class SharedPlace(NamedTuple):
     """The location of an array in shared memory: allocation ID and byte offset.
 
     It is equal on all ranks that take the same slice of the same collective allocation.
@@ -59,9 +59,9 @@ class Allocation:
         user: The object that this rank's arrays reference.
     """
 
-    def __init__(self, pool: SharedMemoryPool, block: Block, token: int) -> None:
+    def __init__(self, pool: SharedMemoryPool, block: SharedBlock, token: int) -> None:
         self.pool, self.block, self.token = pool, block, token
-        self.user: weakref.ref[Memory] | None = None
+        self.user: weakref.ref[OwnSegment] | None = None
 
     @property
     def used(self) -> bool:
@@ -69,7 +69,7 @@ class Allocation:
         return self.user is not None and self.user() is not None
 
 
-class Memory:
+class OwnSegment:
     """This rank's segment of an allocation.
 
     Every array in the segment references this object through its `base`, which shows whether the allocation is in use.
@@ -146,7 +146,7 @@ class SharedMemoryPool:
         raise_together(problems, SharedMemoryError)
         assert block
         self.allocations.append(Allocation(self, block, token))
-        return np.asarray(Memory(self.allocations[-1], members.index(rank)))[:nbytes]
+        return np.asarray(OwnSegment(self.allocations[-1], members.index(rank)))[:nbytes]
 
     def collect(self) -> int:
         """Drop the allocations that no rank references; return the bytes freed per rank. Collective over the node."""
@@ -194,19 +194,19 @@ def pool_of(transport: Members) -> SharedMemoryPool:
     return transport.shared_pool
 
 
-def memory_of(array: Any) -> Memory | None:
+def memory_of(array: Any) -> OwnSegment | None:
     """Return the segment of shared memory that backs `array`, or None if the array is not in shared memory."""
     while isinstance(array, np.ndarray):
         array = array.base
-    return array if isinstance(array, Memory) else None
+    return array if isinstance(array, OwnSegment) else None
 
 
-def place_of(array: Any) -> Place | None:
+def place_of(array: Any) -> SharedPlace | None:
     """Return the allocation and offset at which `array` starts, or None if it is not in shared memory."""
     memory = memory_of(array)
     if memory is None:
         return None
-    return Place(memory.allocation.token, address_of(array) - memory.address)
+    return SharedPlace(memory.allocation.token, address_of(array) - memory.address)
 
 
 def views(transport: Members, array: NDArray, ranks: Sequence[int]) -> list[NDArray]:
@@ -228,7 +228,7 @@ def views(transport: Members, array: NDArray, ranks: Sequence[int]) -> list[NDAr
 
 
 def why_not_shared(
-    transport: Members, array: NDArray, places: Sequence[Place | None], topology: Sequence[int]
+    transport: Members, array: NDArray, places: Sequence[SharedPlace | None], topology: Sequence[int]
 ) -> str | None:
     """Return the reason why the ranks cannot access each other's arrays directly, or None if they can.
 

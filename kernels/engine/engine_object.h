@@ -13,7 +13,7 @@ typedef struct {
 } EngineObject;
 
 extern PyTypeObject EngineType;
-extern Field mpi_fields[]; /* read a `transport.Library` into an `Mpi` */
+extern Field mpi_fields[]; /* read a `transport.EngineLibrary` into an `Mpi` */
 
 /* Forget the messages in flight, and return a list of the handles of their requests. */
 PyObject *abandon_messages(const Mpi *mpi, Message *messages, int count);

@@ -12,7 +12,7 @@ from hpcdist import Form, Graph, Layout
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
 from hpcdist.schedule.layout import Piece
 from hpcdist.transport import TransferError
-from hpcdist.transport.keyed import Key, KeyedReceive
+from hpcdist.transport.keyed import KeyedReceive, MessageKey
 from hpcdist.transport.mpi import transport_of
 
 pytestmark = pytest.mark.mpi
@@ -215,7 +215,7 @@ def test_arrays_that_overlap_at_different_rows_are_rejected(comm):
 @pytest.mark.mpi(min_size=2)
 def test_messages_of_an_earlier_epoch_are_dropped(comm):
     transport = transport_of(comm)
-    key = np.array(Key(0, 1, 0, 0, 0, 0, 0), np.int64)
+    key = np.array(MessageKey(0, 1, 0, 0, 0, 0, 0), np.int64)
     if comm.rank == 0:
         sent = []
         for epoch, count in ((1, 40), (1, 90), (2, 20), (3, 40)):

@@ -59,8 +59,10 @@ class Job:
         self._is_training = False
         monkeypatch.setitem(sys.modules, "life_cycle_hooks", self.hooks)
         monkeypatch.setattr(reporter, "report_step", self.reported.append)
-        train = run.Run.train
-        monkeypatch.setattr(run.Run, "train", lambda made: (setattr(self, "_is_training", True), train(made))[1])
+        train = run.TrainingRun.train
+        monkeypatch.setattr(
+            run.TrainingRun, "train", lambda made: (setattr(self, "_is_training", True), train(made))[1]
+        )
         draw_nothing(monkeypatch)
         self.settings = own_code(folder, CODE)() | {"epochs": 3, "batch": 12, "warmup": 2, "learning_rate": 0.01} | mode
 

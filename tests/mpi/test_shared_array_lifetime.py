@@ -225,7 +225,7 @@ def fail_on_the_last_rank(patch, owner, name):
 
 
 SOCKETS = SimpleNamespace(**vars(socket))  # the real module also serves the threads of the watchdog
-FAILURES = [(node_memory, "Block"), (node_memory.Block, "populate"), (SOCKETS, "socket")]
+FAILURES = [(node_memory, "SharedBlock"), (node_memory.SharedBlock, "populate"), (SOCKETS, "socket")]
 
 
 @pytest.mark.parametrize(("owner", "name"), FAILURES, ids=[name for _, name in FAILURES])

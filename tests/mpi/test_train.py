@@ -224,7 +224,7 @@ def test_checkpoints_written_just_before_a_takeover_are_used(shared: Path, monke
     whole = train(shared / "whole", checkpoint_every=10)
     preflight = life_cycle.preflight
 
-    def preflight_and_wait(*arguments: Any) -> life_cycle.Run:
+    def preflight_and_wait(*arguments: Any) -> life_cycle.TrainingRun:
         run = preflight(*arguments)
         if COMM.rank == 0:
             shutil.copytree(shared / "whole" / "checkpoints", shared / "late" / "checkpoints")

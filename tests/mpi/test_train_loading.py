@@ -16,7 +16,7 @@ from rich.console import Console
 from support.training import SHORT, draw_nothing, own_code, summary, train
 
 from hpcdist.data import validation, validation_cache
-from hpcdist.data.workers import Worker
+from hpcdist.data.workers import DataWorker
 from hpcdist.errors import AgreedError
 from hpcdist.train import run
 from hpcdist.train.inputs import open_data
@@ -155,7 +155,7 @@ def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
     with (tmp_path / "records").open("rb", buffering=0) as file:
         file.seek(2)
         workers = [
-            Worker(SimpleNamespace(read=file.read, skipped={}, become_worker=lambda *place: None)) for _ in range(2)
+            DataWorker(SimpleNamespace(read=file.read, skipped={}, become_worker=lambda *place: None)) for _ in range(2)
         ]
         for worker in workers:
             worker.submit(2)

@@ -23,7 +23,7 @@ from mpi4py import MPI
 
 import hpcdist
 from hpcdist.checkpoint import Store, restoring, spreading
-from hpcdist.checkpoint.layout import Manifest, Piece, rows_file, shapes_of
+from hpcdist.checkpoint.layout import Manifest, StoredPiece, rows_file, shapes_of
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
 from hpcdist.checkpoint.reader import Checkpoint
@@ -115,7 +115,9 @@ def _state(nbytes):
 def _manifest(arrays, ranks, per_node):
     writers = writers_of(arrays, spread([rank // per_node for rank in range(ranks)], PER_NODE), 0)
     parts = [
-        WriterResult({each.file: 0}, {name: (Piece(each.file, 0, *rows, ""),) for name, rows in each.share.items()})
+        WriterResult(
+            {each.file: 0}, {name: (StoredPiece(each.file, 0, *rows, ""),) for name, rows in each.share.items()}
+        )
         for each in writers
     ]
     return assemble(1, "token", {}, shapes_of(arrays), parts)

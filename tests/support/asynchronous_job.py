@@ -17,10 +17,10 @@ from hpcdist.schedule.layout import part
 from hpcdist.train.asynchrony.decisions import MergePolicy
 from hpcdist.train.asynchrony.fragment import StepStats
 from hpcdist.train.asynchrony.log import DecisionLog, Replay
-from hpcdist.train.asynchrony.messages import Line, Notice, Snapshot
+from hpcdist.train.asynchrony.messages import Line, Notice, PartitionSnapshot
 from hpcdist.train.asynchrony.presets import GRADIENTS, rules_of
 from hpcdist.train.asynchrony.server import Server
-from hpcdist.train.asynchrony.shard import PARAMETERS, Shard
+from hpcdist.train.asynchrony.shard import PARAMETERS, ServerShard
 from hpcdist.train.asynchrony.worker import Worker
 from hpcdist.train.asynchrony.worker_pool import WorkerPool
 
@@ -60,7 +60,7 @@ class Kept:
         if isinstance(message, Line):
             self.lines.append(message.text)
         else:
-            assert isinstance(message, Snapshot)
+            assert isinstance(message, PartitionSnapshot)
             self.snapshots[message.part] = message
             assert not message.last or message.part not in self.ends
             self.ends |= {message.part} if message.last else set()
@@ -202,7 +202,7 @@ def job(preset, changes="", *, workers=3, servers=1, spares=0, samples=600, seed
             ranges = [(ends.start, ends.stop)]
             stepping = choice.make(Bowl().parameters, layers_of({"w": (SIZE,)}), ranges=ranges, **more)
             judge = Replay(record.decisions.get(number, [])) if record else MergePolicy(rules, [*range(workers)], 0.0)
-            shards.append((Shard(number, ends, stepping, codec), judge))
+            shards.append((ServerShard(number, ends, stepping, codec), judge))
         send, rate = network.sender(rank), 0.02 if rules.sends == GRADIENTS else rules.rate
         keeper, spared = (Far(send), []) if rank else (kept, others[workers:])
         known, marks = {worker: servers + worker for worker in range(workers)}, [samples // 2, samples]

@@ -9,7 +9,7 @@ from hpcdist.graph.bound import BoundGraph
 from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.schedule.layout import Layout, Piece
-from hpcdist.schedule.program import Memory
+from hpcdist.schedule.program import AddressSpace
 from hpcdist.tools.verify.interleavings import run_interleaved
 from support.serial_graphs import run_serially
 from support.thread_transport import ThreadWorld
@@ -95,7 +95,7 @@ def play_graph(graph, programs, seeds, inputs=None):
     inputs = inputs or inputs_of(graph)
     wanted = run_serially(graph, inputs)
     for seed in seeds:
-        memories = [Memory(*(np.full(s.count, -7, s.dtype) for s in program.slots)) for program in programs]
+        memories = [AddressSpace(*(np.full(s.count, -7, s.dtype) for s in program.slots)) for program in programs]
         arrays = [
             {key: memory.array(place) for key, place in program.arrays.items()}
             for program, memory in zip(programs, memories, strict=True)

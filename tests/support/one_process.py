@@ -4,13 +4,13 @@ import random
 
 import numpy as np
 
-from hpcdist.collectives.run.host.arguments import DONE, PENDING, Layout, Neighbor, RunArguments
+from hpcdist.collectives.run.host.arguments import DONE, PENDING, EngineLayout, Neighbor, RunArguments
 from hpcdist.collectives.run.host.reference import ReferenceEngine
 from hpcdist.device.buffers import address_of
 from hpcdist.schedule.unbound import BANKS
-from hpcdist.transport import Library
+from hpcdist.transport import EngineLibrary
 
-NO_MPI = Library()
+NO_MPI = EngineLibrary()
 
 
 def aligned(nbytes):
@@ -26,7 +26,9 @@ class OneNode:
         self.banks = aligned(len(nodes) * BANKS * bank_nbytes).reshape(len(nodes), -1)
         self.turns = np.zeros((len(nodes), 2), np.uint64)
         neighbors = tuple(Neighbor(address_of(each)) for each in self.banks)
-        layouts = [Layout(neighbors, n.me, bank_nbytes, address_of(self.turns[n.me]), False, 0, 0, 0) for n in nodes]
+        layouts = [
+            EngineLayout(neighbors, n.me, bank_nbytes, address_of(self.turns[n.me]), False, 0, 0, 0) for n in nodes
+        ]
         if compiled:
             from hpcdist.kernels import _engine
 

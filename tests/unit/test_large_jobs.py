@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 from soak import large_jobs
 
-from hpcdist.checkpoint.layout import ArraySpec, Piece
+from hpcdist.checkpoint.layout import ArraySpec, StoredPiece
 from hpcdist.checkpoint.part import WriterResult, assemble
 from hpcdist.collectives.choose.auto import MANY_RANKS, choose_messages
 from hpcdist.collectives.choose.preview import resolve
@@ -64,7 +64,7 @@ def test_auto_takes_no_step_per_rank_in_a_large_job(nbytes):
 def test_manifest_of_per_rank_arrays_is_assembled_in_linear_time():
     def calls(ranks):
         shapes = {f"{rank}": ArraySpec((1,), "<f4") for rank in range(ranks)}
-        parts = [WriterResult({name: 4}, {name: (Piece(name, 0, 0, 1, ""),)}) for name in shapes]
+        parts = [WriterResult({name: 4}, {name: (StoredPiece(name, 0, 0, 1, ""),)}) for name in shapes]
         return cost(lambda: assemble(1, "token", {}, shapes, parts))[0]
 
     assert calls(400) <= 5 * calls(100)

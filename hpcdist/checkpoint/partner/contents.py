@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from hpcdist.checkpoint import layout
 from hpcdist.checkpoint.host import in_host, raw
-from hpcdist.checkpoint.layout import Manifest, Piece, Shapes, digest, piece_nbytes, row_nbytes, rows_of
+from hpcdist.checkpoint.layout import Manifest, Shapes, StoredPiece, digest, piece_nbytes, row_nbytes, rows_of
 from hpcdist.checkpoint.part import WriterResult
 from hpcdist.checkpoint.partition import Share
 from hpcdist.checkpoint.reader import DamagedCheckpoint, read_at
@@ -64,13 +64,13 @@ def fill(memory: Bytes, arrays: Mapping[str, NDArray], share: Share, shapes: Sha
 
 def describe(memory: Bytes, file: str, share: Share, shapes: Shapes) -> WriterResult:
     """Checksum the shard in the buffer `memory`, and return its size and row ranges for the checkpoint manifest."""
-    pieces: dict[str, tuple[Piece, ...]] = dict.fromkeys(share, ())
+    pieces: dict[str, tuple[StoredPiece, ...]] = dict.fromkeys(share, ())
     for name, start, stop, where in cut(share, shapes):
-        pieces[name] += (Piece(file, start - share[name][0], start, stop, digest(memory[where])),)
+        pieces[name] += (StoredPiece(file, start - share[name][0], start, stop, digest(memory[where])),)
     return WriterResult({file: memory.nbytes}, pieces)
 
 
-def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, Piece], Bytes | None]) -> None:
+def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, StoredPiece], Bytes | None]) -> None:
     """Read one shard file of an in-memory checkpoint, and verify its size and checksums.
 
     Args:
@@ -96,7 +96,7 @@ def read(path: Path, manifest: Manifest, share: str, memory_of: Callable[[str, P
         raise DamagedCheckpoint(path, str(error.strerror)) from error
 
 
-def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, Piece, int]]:
+def _places(manifest: Manifest, share: str) -> Iterator[tuple[str, StoredPiece, int]]:
     """Yield (array name, row range, byte offset in the file) for each row range in the shard file named `share`."""
     at = 0
     for name, entry in manifest.arrays.items():

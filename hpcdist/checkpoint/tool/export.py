@@ -32,7 +32,7 @@ INTERNAL = re.compile(r"(^|/)__(outline|step|variables|rank-\d+)__(/|$)")
 RESERVED = "__metadata__"  # the key of a safetensors header that is not an array
 
 
-class Arrays(Mapping[str, NDArray]):
+class LazyArrays(Mapping[str, NDArray]):
     """A lazy mapping of selected checkpoint arrays. Each access reads and verifies the array; nothing is cached.
 
     Attributes:
@@ -164,7 +164,7 @@ def export(
     if excluded := {key: each for key, each in extra.items() if key not in included}:
         needed[EXTRA_STATE] = excluded
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
-        arrays = Arrays(contents, names, advance, keys)
+        arrays = LazyArrays(contents, names, advance, keys)
         arrays.own = own or {}
         arrays.extra_state = included
         arrays.viewed_dtypes = checkpoint.metadata.get(TORCH_DTYPES, {})
@@ -192,7 +192,7 @@ def _extra_state_of_group(
     first_key, first_name = next(iter(keys.items()))
     group = first_name.removesuffix(f"/{first_key}")
     with PieceReader(checkpoint) as contents:
-        arrays = Arrays(contents, [*contents.entries], advance=lambda nbytes: None)
+        arrays = LazyArrays(contents, [*contents.entries], advance=lambda nbytes: None)
         arrays.own = own
         nodes = top_nodes(arrays[OUTLINE])
         for level in group.split("/"):
@@ -204,12 +204,12 @@ def _extra_state_of_group(
         }
 
 
-def _write_hdf5(draft: Path, arrays: Arrays) -> None:
+def _write_hdf5(draft: Path, arrays: LazyArrays) -> None:
     """Write an HDF5 file, holding one array in memory at a time."""
     hdf5.write(draft, hdf5.lay_out(arrays.stand_ins()), arrays)
 
 
-def _write_npz(draft: Path, arrays: Arrays) -> None:
+def _write_npz(draft: Path, arrays: LazyArrays) -> None:
     """Write an .npz file, holding one array in memory at a time.
 
     `numpy.savez` is not used, because it needs all arrays at once and rejects an array named "file".
@@ -220,7 +220,7 @@ def _write_npz(draft: Path, arrays: Arrays) -> None:
                 np.lib.format.write_array(member, values, allow_pickle=False)
 
 
-def _write_torch(draft: Path, arrays: Arrays) -> None:
+def _write_torch(draft: Path, arrays: LazyArrays) -> None:
     """Write a dictionary of tensors for `load_state_dict`. All arrays are in memory at once."""
     torch = importlib.import_module("torch")
     tensors = {name: torch.from_numpy(values) for name, values in _in_native_order(arrays).items()}
@@ -231,7 +231,7 @@ def _write_torch(draft: Path, arrays: Arrays) -> None:
         raise OSError(errno.EIO, f"torch could not write the file: {error}") from error
 
 
-def _write_safetensors(draft: Path, arrays: Arrays) -> None:
+def _write_safetensors(draft: Path, arrays: LazyArrays) -> None:
     """Write a safetensors file that PyTorch and Transformers load. All arrays are in memory at once."""
     from safetensors import SafetensorError
     from safetensors.numpy import save_file
@@ -251,7 +251,7 @@ def _write_safetensors(draft: Path, arrays: Arrays) -> None:
         draft.chmod(mode)
 
 
-def _in_native_order(arrays: Arrays) -> dict[str, NDArray]:
+def _in_native_order(arrays: LazyArrays) -> dict[str, NDArray]:
     return {name: values.astype(values.dtype.newbyteorder("="), copy=False) for name, values in arrays.items()}
 
 
@@ -264,7 +264,7 @@ def torch_missing() -> str | None:
     return None
 
 
-WRITERS: dict[str, Callable[[Path, Arrays], None]] = {
+WRITERS: dict[str, Callable[[Path, LazyArrays], None]] = {
     ".h5": _write_hdf5,
     ".npz": _write_npz,
     ".pt": _write_torch,

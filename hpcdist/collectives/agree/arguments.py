@@ -32,7 +32,7 @@ class Holds(IntEnum):
     PART = 2  # this rank's chunk
 
 
-class Form(NamedTuple):
+class ArgumentRoles(NamedTuple):
     """The roles of this rank's two array arguments.
 
     Attributes:
@@ -93,7 +93,7 @@ class ValidCall:
     op: str
     algorithm: str
     root: int
-    form: Form
+    form: ArgumentRoles
     count: int = 0
     source: NDArray | None = None
     source_first: int = 0
@@ -148,31 +148,31 @@ class InvalidCallError(Exception):
     """This rank's arguments are invalid. The other ranks do not know yet."""
 
 
-def form_of(collective: str, is_root: bool, has_out: bool) -> Form:
+def form_of(collective: str, is_root: bool, has_out: bool) -> ArgumentRoles:
     """Return what a collective expects of this rank's `buffer` and `out`."""
     match collective:
         case "barrier":
-            return Form(NOTHING, NOTHING)
+            return ArgumentRoles(NOTHING, NOTHING)
         case "alltoall":
-            return Form(WHOLE, WHOLE, even=True)
+            return ArgumentRoles(WHOLE, WHOLE, even=True)
         case "gather":
-            return Form(PART, WHOLE if is_root else NOTHING, even=True)
+            return ArgumentRoles(PART, WHOLE if is_root else NOTHING, even=True)
         case "scatter":
-            return Form(WHOLE if is_root else NOTHING, NOTHING if is_root and not has_out else PART, even=True)
+            return ArgumentRoles(WHOLE if is_root else NOTHING, NOTHING if is_root and not has_out else PART, even=True)
         case "reduce" if not is_root:
-            return Form(WHOLE, NOTHING)
+            return ArgumentRoles(WHOLE, NOTHING)
         case "bcast" if is_root and not has_out:
-            return Form(WHOLE, NOTHING)
+            return ArgumentRoles(WHOLE, NOTHING)
         case _ if not has_out:
-            return Form(WHOLE, NOTHING, in_place=True)
+            return ArgumentRoles(WHOLE, NOTHING, in_place=True)
         case "bcast":
-            return Form(WHOLE if is_root else NOTHING, WHOLE)
+            return ArgumentRoles(WHOLE if is_root else NOTHING, WHOLE)
         case "reduce_scatter":
-            return Form(WHOLE, PART)
+            return ArgumentRoles(WHOLE, PART)
         case "allgather":
-            return Form(PART, WHOLE)
+            return ArgumentRoles(PART, WHOLE)
         case _:
-            return Form(WHOLE, WHOLE)
+            return ArgumentRoles(WHOLE, WHOLE)
 
 
 def validated(given: Arguments, transport: Members) -> ValidCall:

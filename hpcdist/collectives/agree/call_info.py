@@ -14,13 +14,15 @@ from hpcdist.device import accelerator_of, paths
 from hpcdist.device.paths import AUTO
 from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
-from hpcdist.transport.shared_memory import Place, place_of
+from hpcdist.transport.shared_memory import SharedPlace, place_of
 from hpcdist.util.notes import log_once
 
 if TYPE_CHECKING:
     pass
 
-Places = tuple[Place | None, Place | None]  # locations in `empty` arrays of the output and of a separate input
+Places = tuple[
+    SharedPlace | None, SharedPlace | None
+]  # locations in `empty` arrays of the output and of a separate input
 
 NO_NEIGHBORS = "no two ranks share a node"
 OTHER_NODES = "the given topology differs from the nodes that the ranks are on"

@@ -52,7 +52,7 @@ from hpcdist.schedule.hierarchy import hierarchy_of
 from hpcdist.schedule.segments import EAGER_MESSAGE
 from hpcdist.transport.cross_memory import Probe, can_read, own_probe
 from hpcdist.transport.members import Members
-from hpcdist.transport.shared_memory import Memory, SharedMemoryError, memory_of, pool_of
+from hpcdist.transport.shared_memory import OwnSegment, SharedMemoryError, memory_of, pool_of
 from hpcdist.util.recorder import RECORDER, SETTING_UP, CallSpans
 from hpcdist.util.shutdown import restore_imports
 from hpcdist.util.watchdog import WATCHDOG
@@ -171,10 +171,10 @@ class BlockingCalls:
         not_bounced: The reason why the ranks of a node do not share memory, or None if they do.
         is_one_node: Whether all ranks share memory.
         enter: The C engine's method of that name, or a function that refuses every call.
-        enter_on_device: `device_entry.Entries.enter`, once there has been a call on device arrays.
+        enter_on_device: `device_entry.DeviceEntries.enter`, once there has been a call on device arrays.
         bare_check: The loaded program of `same_call`.
         by_form: What repeats a recent call without validating it: a function for an array with an accumulator, and
-            for a list or dict a `fusion.Packing`, with `Segments` on a GPU.
+            for a list or dict a `fusion.FusedCalls`, with `Segments` on a GPU.
     """
 
     @RECORDER.spanning(SETTING_UP)
@@ -243,9 +243,9 @@ class BlockingCalls:
     def on_device(self) -> DeviceCalls:
         """Runs the calls on device arrays."""
         from hpcdist.collectives.call.device_calls import DeviceCalls
-        from hpcdist.collectives.call.device_entry import Entries
+        from hpcdist.collectives.call.device_entry import DeviceEntries
 
-        entries = Entries(partial(self.executor.run, self.bare_check), self.transport.rank, self.transport.size)
+        entries = DeviceEntries(partial(self.executor.run, self.bare_check), self.transport.rank, self.transport.size)
         calls = DeviceCalls(self._mpi, self.same_call, entries)
         calls.plans.rest = self._rest_on_device if self.executor.rest else None
         self.enter_on_device = entries.enter
@@ -499,7 +499,7 @@ class BlockingCalls:
         self._entries.add((key, has_counts, size_class.smallest))
         is_large = size_class.largest * call.dtype.itemsize > ZERO_COPY_FROM
         # Large shared arrays must come back to Python, which runs a zero-copy plan on them.
-        shared_type = Memory if is_large and self._may_be_zero_copy(call) else None
+        shared_type = OwnSegment if is_large and self._may_be_zero_copy(call) else None
         entry = Entry(
             *key,
             program=size_class.loaded,

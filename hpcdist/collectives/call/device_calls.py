@@ -25,7 +25,7 @@ from hpcdist.collectives.agree.signature import Signature, problem_of_options, p
 from hpcdist.collectives.call.device_entry import (
     COLLECTIVES,
     PADDED,
-    Entries,
+    DeviceEntries,
     Repeat,
     borrowing_test,
     call_key,
@@ -80,7 +80,7 @@ class Workspace:
 class DeviceCalls:
     """Runs one communicator's blocking calls on device arrays."""
 
-    def __init__(self, transport: MpiTransport, same_call: Callable[..., bool], entries: Entries) -> None:
+    def __init__(self, transport: MpiTransport, same_call: Callable[..., bool], entries: DeviceEntries) -> None:
         """`same_call` is the communicator's check that all ranks make the same call; see `BlockingCalls`."""
         self._transport = transport
         self._same_call = same_call

@@ -130,7 +130,7 @@ class _Entry(NamedTuple):
     takes_tensors: bool
 
 
-class Entries(dict[tuple, _Entry]):
+class DeviceEntries(dict[tuple, _Entry]):
     """The calls that one of `size` ranks can repeat. `check` finds out whether all ranks make the same call."""
 
     def __init__(self, check: Callable[[RunArguments], bool], rank: int, size: int) -> None:

@@ -35,7 +35,7 @@ _ENGINE = load(ENGINE).module
 Pack = tuple[tuple[Any, ...], Callable[[], Any]]  # the keys of the arrays of one call, and what allocates their copy
 
 
-class Packing(NamedTuple):
+class FusedCalls(NamedTuple):
     """The calls that reduce a collection."""
 
     layout: list[tuple[Any, ...]]  # the key, dtype and shape of each member
@@ -69,7 +69,7 @@ def allreduce_fused(calls: BlockingCalls, buffer: Any, out: Any, op: Any, algori
         layout = [(key, source.dtype.str, source.shape) for key, source in sources.items()]
         layout += [(key, None, ()) for key in numbers]
         copy = _ENGINE.copy_members if all(form) else partial(_copy_members, calls)
-        packing = Packing(layout, RunArguments(key=identity_of(layout)), numbers, *_packs(sources), copy)
+        packing = FusedCalls(layout, RunArguments(key=identity_of(layout)), numbers, *_packs(sources), copy)
         if all(form):
             calls.remember(form, packing)
             calls.executor.engine.fused = partial(allreduce_fused, calls)
@@ -77,7 +77,7 @@ def allreduce_fused(calls: BlockingCalls, buffer: Any, out: Any, op: Any, algori
 
 
 def _reduce(
-    calls: BlockingCalls, packing: Packing, buffer: Any, sources: Any, targets: Any, op: Any, algorithm: Any
+    calls: BlockingCalls, packing: FusedCalls, buffer: Any, sources: Any, targets: Any, op: Any, algorithm: Any
 ) -> None:
     """Reduce the scalars in `buffer`, and the arrays `sources` into `targets`. Collective."""
     layout, check, numbers, large, small, copy = packing

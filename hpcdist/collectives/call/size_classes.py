@@ -14,13 +14,13 @@ from hpcdist.collectives.agree.call_info import CallInfo, without_order
 from hpcdist.collectives.agree.signature import REDUCING, AccumulatorFormat, Signature, problem_of_options
 from hpcdist.collectives.choose import levels, radix
 from hpcdist.collectives.choose.auto import load_selection
-from hpcdist.collectives.choose.choice import LIBRARY, Source
+from hpcdist.collectives.choose.choice import LIBRARY, ChoiceSource
 from hpcdist.collectives.choose.decide import decide, warn_if_replaced
 from hpcdist.collectives.choose.decision import Decision, chosen_schedule
 from hpcdist.collectives.choose.situation import busy_nics
 from hpcdist.collectives.run.host.arguments import Elements, TypedProgram
 from hpcdist.collectives.run.host.executor import MOST_KEPT_NBYTES, Executor
-from hpcdist.collectives.run.host.programs import Format, identity_of, lowered, sizes_for
+from hpcdist.collectives.run.host.programs import WireFormat, identity_of, lowered, sizes_for
 from hpcdist.device.paths import AUTO
 from hpcdist.errors import ArgumentError
 from hpcdist.schedule.ir import Schedule
@@ -219,7 +219,7 @@ class SizeClasses:
             return self.bare_check(LIBRARY, identity), None
         if kind.uses_table and is_custom(algorithm):  # its definition may differ between ranks
             identity = identity_of(identity, algorithms.settled(algorithm, transport.size, transport.topology))
-        elements, accumulator = Format.of(kind.collective, kind.dtype, kind.op, decision.is_direct, transport.size)
+        elements, accumulator = WireFormat.of(kind.collective, kind.dtype, kind.op, decision.is_direct, transport.size)
         if self._piggybacks(signature, decision, count * elements.itemsize):
             sizes = sizes_for(transport, decision, count, elements.itemsize)
             code = riding_with_check(self._direct(kind), self._check, transport.rank, sizes, elements.op == "avg")
@@ -300,5 +300,5 @@ class SizeClasses:
             return True  # the check has the bits of the chosen algorithm
         if is_allreduce and decision.model and nodes == size:
             return False  # the choice has counted the check
-        may_override = signature.algorithm == AUTO and decision.source is not Source.EXACT_RULE
+        may_override = signature.algorithm == AUTO and decision.source is not ChoiceSource.EXACT_RULE
         return may_override and nbytes <= RIDING and bool(self._not_bounced)

@@ -17,7 +17,7 @@ NCCL = table.NCCL
 LIBRARIES = table.names(table.Trait.BASELINE)
 
 
-class Source(Flag):
+class ChoiceSource(Flag):
     """The origin of a choice."""
 
     REQUEST = auto()  # the caller has named the algorithm
@@ -38,7 +38,7 @@ class Choice:
     algorithm: str
     segment_nbytes: int | None
     why: str
-    source: Source = field(default=Source.DEFAULT, compare=False)
+    source: ChoiceSource = field(default=ChoiceSource.DEFAULT, compare=False)
     model: Model | None = field(default=None, compare=False)  # for what `algorithm` leaves open
 
 

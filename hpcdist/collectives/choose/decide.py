@@ -22,7 +22,7 @@ from hpcdist.collectives.agree.call_info import CallInfo, is_shared, warn_once
 from hpcdist.collectives.agree.signature import REDUCING, Signature
 from hpcdist.collectives.choose import levels, racks, radix, reproducible
 from hpcdist.collectives.choose.auto import choose_by_cost_model, choose_messages
-from hpcdist.collectives.choose.choice import LIBRARY, NCCL, Choice, Source
+from hpcdist.collectives.choose.choice import LIBRARY, NCCL, Choice, ChoiceSource
 from hpcdist.collectives.choose.decision import Decision
 from hpcdist.collectives.choose.situation import Situation
 from hpcdist.device import paths
@@ -130,7 +130,7 @@ def decide_in(situation: Situation) -> Decision:
             decision = _completed(situation, choice)
             return replace(decision, why="; ".join([*unused, decision.why]), unused=tuple(unused), refusal=refusal)
         refusal = refusal or objection
-        if choice.source is Source.FITTED_MODEL:
+        if choice.source is ChoiceSource.FITTED_MODEL:
             unused.append(f"the table's cost model is not used, because {objection}")
         else:
             unused.append(f"{choice.algorithm} is not used although {choice.why}, because {objection}")
@@ -139,7 +139,7 @@ def decide_in(situation: Situation) -> Decision:
 
 def _harm(situation: Situation, choice: Choice) -> str | None:
     """Return why `choice` may be slower than no table, if a table proposes it for ranks that it has not measured."""
-    if situation.table is None or choice.source not in Source.EXTRAPOLATED:
+    if situation.table is None or choice.source not in ChoiceSource.EXTRAPOLATED:
         return None
     from hpcdist.collectives.choose import table_checks
 
@@ -167,7 +167,7 @@ def _requested(situation: Situation) -> Choice | None:
     if name == AUTO:
         return None
     situation.require(name)
-    return Choice(name, None, "it was requested explicitly", Source.REQUEST)
+    return Choice(name, None, "it was requested explicitly", ChoiceSource.REQUEST)
 
 
 def _fewest_roundings(situation: Situation) -> Choice | None:
@@ -208,7 +208,7 @@ def _table_model(situation: Situation) -> Choice | None:
     model = situation.fitted_model
     if model is None:
         return None
-    return replace(_by_model(situation, model), source=Source.FITTED_MODEL)
+    return replace(_by_model(situation, model), source=ChoiceSource.FITTED_MODEL)
 
 
 def _link_model(situation: Situation) -> Choice:
@@ -314,7 +314,7 @@ def _adapted(situation: Situation, choice: Choice) -> Choice:
 def _completed(situation: Situation, choice: Choice) -> Decision:
     """Add the schedule between nodes and racks, the data paths and the segment sizes to `choice`."""
     info = situation.info
-    is_explicit = choice.source is Source.REQUEST
+    is_explicit = choice.source is ChoiceSource.REQUEST
     is_canonical = algorithms.is_reproducible(info.signature.algorithm)
     bounced = situation.can_bounce if is_canonical else situation.sharing.bounced and is_shared(choice.algorithm)
     name, by_levels = _across_nodes(situation, choice)
@@ -373,7 +373,7 @@ def _across_nodes(situation: Situation, choice: Choice) -> tuple[str, levels.Pre
     by_levels = None
     if is_shared(name) and situation.path == HOST and (situation.sharing.bounced or not hierarchy.is_flat):
         by_levels = best_schedule(name, choice.model)
-    if choice.source is not Source.REQUEST and signature.call in racks.COLLECTIVES:
+    if choice.source is not ChoiceSource.REQUEST and signature.call in racks.COLLECTIVES:
         if by_levels and not _outer_of(name) and (outer := multilevel.outer_of(by_levels.schedule)):
             name = f"{SHARED}:{outer}"
         if _may_adapt_to_racks(situation, choice):
@@ -390,7 +390,7 @@ def _may_adapt_to_racks(situation: Situation, choice: Choice) -> bool:
     """Return False if an exact rule names the algorithm between nodes, or if the order of sums is canonical."""
     if _fewest_roundings(situation):
         return False
-    if choice.source is Source.EXACT_RULE and situation.rule:
+    if choice.source is ChoiceSource.EXACT_RULE and situation.rule:
         return SHARED in (situation.rule.algorithm, choice.algorithm)
     return not algorithms.is_reproducible(choice.algorithm)
 

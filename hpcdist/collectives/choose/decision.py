@@ -10,7 +10,7 @@ from hpcdist.algorithms.table import ON_RAILS, parse
 from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.collectives.agree.signature import Signature, schedule_of
 from hpcdist.collectives.choose import levels
-from hpcdist.collectives.choose.choice import Source
+from hpcdist.collectives.choose.choice import ChoiceSource
 from hpcdist.collectives.choose.reproducible import MOST_PIPELINED
 from hpcdist.device.paths import HOST, PEER
 from hpcdist.schedule.algebra import pipelined
@@ -66,7 +66,7 @@ class Decision:
     by_levels: levels.Prediction | None = None
     refusal: str = ""
     racks: tuple[int, ...] | None = None
-    source: Source = Source.DEFAULT
+    source: ChoiceSource = ChoiceSource.DEFAULT
     node_path: str = HOST
     model: Model | None = None
     unused: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class Decision:
     @property
     def is_explicit(self) -> bool:
         """Whether the caller has named the algorithm."""
-        return self.source is Source.REQUEST
+        return self.source is ChoiceSource.REQUEST
 
     @property
     def maps_peer_memory(self) -> bool:

@@ -47,7 +47,7 @@ MOST_CELLS = 256  # per bank, above which they would be too short
 Build = Callable[[int], Schedule]  # returns the schedule for a root rank
 
 
-class Cost(NamedTuple):
+class LinearCost(NamedTuple):
     """A schedule's time as a linear function of the array's size and the network's parameters.
 
     Attributes:
@@ -83,10 +83,10 @@ def _distinct(*columns: Ints) -> Ints:
     return order[differs_from_previous]
 
 
-def _local_cost(rows: Rows, ranks: Ints, levels: Levels, chunks: int) -> Cost:
+def _local_cost(rows: Rows, ranks: Ints, levels: Levels, chunks: int) -> LinearCost:
     """Return the cost of a step's transfers on the node of `ranks`."""
     if not len(rows):
-        return Cost()
+        return LinearCost()
     src, dst = np.searchsorted(ranks, (rows.src, rows.dst))  # as local ranks
     share = rows.count / chunks  # of the whole array
 
@@ -104,10 +104,10 @@ def _local_cost(rows: Rows, ranks: Ints, levels: Levels, chunks: int) -> Cost:
         outgoing = _max_load(domain_of[src[crossing]], share[crossing])
         incoming = _max_load(domain_of[dst[crossing]], share[crossing])
         per_byte = max(per_byte, CROSSING * outgoing, CROSSING * incoming)
-    return Cost(per_round, per_byte)
+    return LinearCost(per_round, per_byte)
 
 
-def _network_cost(rows: Rows, ranks: Ints, nics: int, chunks: int) -> Cost:
+def _network_cost(rows: Rows, ranks: Ints, nics: int, chunks: int) -> LinearCost:
     """Return the cost of a step's messages for the node of `ranks`. Consecutive ranks share a NIC."""
     per_packet = PACKET if nics else TCP_PACKET
     costs = []
@@ -119,22 +119,22 @@ def _network_cost(rows: Rows, ranks: Ints, nics: int, chunks: int) -> Cost:
         share = rows.count[is_here] / chunks
         reduced_share = np.where(rows.reduce[is_here], share, 0.0)
         further_messages = max(0, _max_load(local_ranks) - 1)
-        cost = Cost(
+        cost = LinearCost(
             per_byte=REDUCE * _max_load(local_ranks, reduced_share),
             hops=float(is_here.any()),
             per_call=MESSAGE * further_messages + per_packet * _max_load(nic),
             sent=_max_load(nic, share),
         )
         costs.append(cost)
-    return Cost(*np.max(costs, axis=0))
+    return LinearCost(*np.max(costs, axis=0))
 
 
-def cost_of(schedule: Schedule, hierarchy: Hierarchy) -> Cost:
+def cost_of(schedule: Schedule, hierarchy: Hierarchy) -> LinearCost:
     """Return the cost of a schedule from `multilevel` whose root is rank 0, or of any schedule on one node."""
     nodes = len(hierarchy.sizes)
     sample_nodes = {0, 1 % nodes, int(hierarchy.sizes.argmax())}  # the root's node, another one, and the largest
 
-    def on_node(step: Step, node: int) -> Cost:
+    def on_node(step: Step, node: int) -> LinearCost:
         ranks = hierarchy.members(node)
         needs_all_rows = nodes == 1 or schedule.input_chunks
         rows = step.make(None) if needs_all_rows else step.make(int(ranks[0]))
@@ -143,14 +143,14 @@ def cost_of(schedule: Schedule, hierarchy: Hierarchy) -> Cost:
         rows = rows.select(hierarchy.nodes[rows.src] == node)
         return _local_cost(rows, ranks, hierarchy.levels(node), schedule.chunks)
 
-    total = np.zeros(len(Cost._fields))
+    total = np.zeros(len(LinearCost._fields))
     step_costs: dict[Hashable, NDArray] = {}
     for step in schedule.steps:
         key = step.pattern or step  # steps with the same pattern cost the same
         if key not in step_costs:
             step_costs[key] = np.max([on_node(step, node) for node in sample_nodes], axis=0)
         total += step_costs[key]
-    return Cost(*total.tolist())
+    return LinearCost(*total.tolist())
 
 
 def _slot_counts(collective: str, hierarchy: Hierarchy) -> list[int]:
@@ -240,7 +240,7 @@ def candidates(collective: str, hierarchy: Hierarchy, has_counts: bool = False, 
 class _Candidate(NamedTuple):
     build: Build
     name: str
-    cost: Cost
+    cost: LinearCost
 
 
 @lru_cache(maxsize=64)
@@ -251,7 +251,7 @@ def _evaluated(collective: str, hierarchy: Hierarchy, has_counts: bool, outer: s
     evaluated = []
     for build in builds:
         schedule = build(0)
-        cost = Cost() if skips_cost else cost_of(schedule, hierarchy)
+        cost = LinearCost() if skips_cost else cost_of(schedule, hierarchy)
         evaluated.append(_Candidate(build, schedule.name, cost))
     return evaluated
 

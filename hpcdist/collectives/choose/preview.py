@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from hpcdist.collectives.agree.call_info import CallInfo
 from hpcdist.collectives.agree.signature import Signature
-from hpcdist.collectives.choose.choice import Choice, Source
+from hpcdist.collectives.choose.choice import Choice, ChoiceSource
 from hpcdist.collectives.choose.decide import decide_in
 from hpcdist.collectives.choose.situation import Sharing, Situation
 from hpcdist.device.paths import AUTO, HOST, PEER, STAGED, PathSupport
@@ -74,6 +74,6 @@ def resolve(
     situation = Situation(replace(info, one_partner=one_partner, serves_smaller=is_call), selection, path, "", sharing)
     decision = decide_in(situation)
     segment = None
-    if situation.rule and decision.source in Source.RULES:
+    if situation.rule and decision.source in ChoiceSource.RULES:
         segment = situation.rule.segment_nbytes
     return Choice(decision.signature.algorithm, segment, decision.why, decision.source)

@@ -19,7 +19,7 @@ from hpcdist.collectives.agree.call_info import (
 from hpcdist.collectives.agree.signature import REDUCING, Signature
 from hpcdist.collectives.choose import racks
 from hpcdist.collectives.choose.auto import require_runnable
-from hpcdist.collectives.choose.choice import LIBRARY, NCCL, Choice, Source
+from hpcdist.collectives.choose.choice import LIBRARY, NCCL, Choice, ChoiceSource
 from hpcdist.device import paths
 from hpcdist.device.paths import AUTO, AWARE, HOST, PEER
 from hpcdist.errors import ArgumentError
@@ -140,8 +140,8 @@ class Situation:
         nics = busy_nics(self.size, self.nodes, self.info.nics)
         nbytes_per_nic = -(-self.info.nbytes // nics)
         rule = self._look_up(self.nodes, nbytes_per_nic)
-        if rule and rule.source is Source.EXACT_RULE:
-            return replace(rule, source=Source.RULE_FOR_NODES, model=None)
+        if rule and rule.source is ChoiceSource.EXACT_RULE:
+            return replace(rule, source=ChoiceSource.RULE_FOR_NODES, model=None)
         return rule
 
     @property
@@ -158,7 +158,7 @@ class Situation:
 
     @property
     def _has_exact_rule(self) -> bool:
-        return self.rule is not None and self.rule.source is Source.EXACT_RULE
+        return self.rule is not None and self.rule.source is ChoiceSource.EXACT_RULE
 
     def _look_up(self, size: int, nbytes: int) -> Choice | None:
         if self.table is None:
@@ -189,8 +189,8 @@ class Situation:
             ArgumentError: If a table selects a custom algorithm that is not allowed, or that fails its verification.
         """
         name = choice.algorithm
-        if self.table and choice.source in Source.RULES:
-            if is_shared(name) or choice.source is Source.RULE_FOR_NODES:
+        if self.table and choice.source in ChoiceSource.RULES:
+            if is_shared(name) or choice.source is ChoiceSource.RULE_FOR_NODES:
                 return self._against_shared(name)
             if self.is_zero_copy and self.is_one_node and self.path == HOST:
                 return "a table is measured on private arrays, and these are reduced without copies"

@@ -39,7 +39,7 @@ from hpcdist import algorithms
 from hpcdist.algorithms import BY_COLLECTIVE, SHARED, check, custom, is_allowed
 from hpcdist.algorithms.table import Trait, family_of, names
 from hpcdist.collectives.choose import migration
-from hpcdist.collectives.choose.choice import LIBRARIES, LIBRARY, Choice, Source, format_memory, format_nodes
+from hpcdist.collectives.choose.choice import LIBRARIES, LIBRARY, Choice, ChoiceSource, format_memory, format_nodes
 from hpcdist.device.paths import AWARE, HOST, PEER, STAGED
 from hpcdist.kernels.reduce import DTYPES, HOST_DTYPES
 from hpcdist.schedule import cost
@@ -226,10 +226,10 @@ class Selection:
                 continue
             why = self._why(rule, bracket, dtype)
             if (rule.size, rule.nodes) == (size, nodes):
-                return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.EXACT_RULE, self.model)
+                return Choice(bracket.algorithm, bracket.segment_nbytes, why, ChoiceSource.EXACT_RULE, self.model)
             if self._carries_over(rule, bracket.algorithm, size, nodes):
                 why += f", the nearest usable rule to {size} ranks on {format_nodes(nodes)}"
-                return Choice(bracket.algorithm, bracket.segment_nbytes, why, Source.NEARBY_RULE)
+                return Choice(bracket.algorithm, bracket.segment_nbytes, why, ChoiceSource.NEARBY_RULE)
         return None
 
     def why_none(self, size: int, nodes: int, dtype: str, memory: str, path: str, collective: str) -> str:

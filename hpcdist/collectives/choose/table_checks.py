@@ -15,7 +15,7 @@ from hpcdist.algorithms.table import is_built_in
 from hpcdist.collectives.agree.call_info import is_shared
 from hpcdist.collectives.choose import levels, racks
 from hpcdist.collectives.choose.auto import MANY_RANKS
-from hpcdist.collectives.choose.choice import LIBRARIES, Source, format_nodes
+from hpcdist.collectives.choose.choice import LIBRARIES, ChoiceSource, format_nodes
 from hpcdist.collectives.choose.decision import Decision, chosen_schedule
 from hpcdist.collectives.choose.situation import Situation
 from hpcdist.collectives.choose.table import ALLREDUCE, Selection
@@ -48,7 +48,7 @@ def harm(table: Selection, proposed: Decision, usual: Decision) -> str | None:
     if _schedule_name(proposed) == _schedule_name(usual):
         return None
     if is_shared(usual.signature.algorithm) and not is_shared(name):
-        if proposed.source is Source.NEARBY_RULE and len(usual.hierarchy.sizes) == 1:
+        if proposed.source is ChoiceSource.NEARBY_RULE and len(usual.hierarchy.sizes) == 1:
             return None  # the rule is from this level, and shared memory has no traffic to compare with
         return "between nodes, messages replace shared memory only on the ranks where they were measured"
     is_quadratic = usual.signature.call == "alltoall" or _has_all_pairs(name)
@@ -76,7 +76,7 @@ def _extra_traffic(table: Selection, proposed: Decision, usual: Decision) -> str
     model = table.model_for(nodes) or levels.network_of(hierarchy)
     if nodes == 1:
         model = model.inside()
-    is_nearby_rule = proposed.source is Source.NEARBY_RULE
+    is_nearby_rule = proposed.source is ChoiceSource.NEARBY_RULE
     for level, traffic in _traffic(proposed).items():
         baseline = _traffic(usual)[level]
         if nbytes > racks.SMALL and traffic.sent > TOLERANCE * baseline.sent:

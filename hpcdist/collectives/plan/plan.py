@@ -30,7 +30,7 @@ from hpcdist.errors import AgreedError
 from hpcdist.kernels.extension import ENGINE, load
 from hpcdist.mpi.collective_errors import Failure, on_all, raise_together
 from hpcdist.schedule.ir import Schedule
-from hpcdist.transport import Request
+from hpcdist.transport import PersistentRequest
 from hpcdist.transport.mpi import MpiTransport
 from hpcdist.transport.shared_memory import memory_of
 from hpcdist.util.recorder import CallSpans
@@ -260,7 +260,7 @@ def _free_plans(handle: int) -> None:
     del _OPEN_PLANS[handle]
 
 
-def drop(transport: MpiTransport, tag: int | None, requests: list[Request]) -> None:
+def drop(transport: MpiTransport, tag: int | None, requests: list[PersistentRequest]) -> None:
     """Free the requests of a garbage-collected plan, and mark its MPI tag as unused on this rank.
 
     The tag is reused only after all ranks have reported it as unused.

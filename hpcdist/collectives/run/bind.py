@@ -17,8 +17,8 @@ from hpcdist.collectives.run.python import BoundCalls, PythonRunner
 from hpcdist.collectives.run.stream_order import InputReady, on_stream, prepare, start_and_wait
 from hpcdist.device.accelerator import Accelerator, DeviceArray, idle
 from hpcdist.schedule.order import ExecutorAction, in_order
-from hpcdist.schedule.program import Memory, Operation, OpKind, Program
-from hpcdist.transport import Request, Transport
+from hpcdist.schedule.program import AddressSpace, Operation, OpKind, Program
+from hpcdist.transport import PersistentRequest, Transport
 from hpcdist.transport.coded import CodedTransport
 from hpcdist.transport.coded_device import DeviceCodedTransport
 
@@ -89,10 +89,10 @@ class BoundProgram(BoundCalls):
         self.dtype = buffer.dtype
         self.transport = transport
         self.inbox = allocate_scratch(program, buffer.dtype, accelerator) if inbox is None else inbox
-        self._memory = Memory(buffer, source, self.inbox)
+        self._memory = AddressSpace(buffer, source, self.inbox)
         input_copy = None if copy_from is None else (buffer.reshape(-1), copy_from.reshape(-1))
         calls = [self._call(operation) for operation in program.operations]
-        self.requests: list[Request] = [call.request for call in calls if call.request]
+        self.requests: list[PersistentRequest] = [call.request for call in calls if call.request]
         if isinstance(transport, CodedTransport):
             self.payload = transport.payload
         else:
@@ -169,7 +169,7 @@ class BoundProgram(BoundCalls):
     def _forget(self) -> None:
         super()._forget()
         self.inbox = np.empty(0, self.dtype)
-        self._memory = Memory(self.inbox)
+        self._memory = AddressSpace(self.inbox)
 
     def describe(self) -> str:
         """Return the algorithm, step, peer and message size that this rank is waiting for."""

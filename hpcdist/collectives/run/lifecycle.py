@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 
 from hpcdist.device.accelerator import DeviceArray
-from hpcdist.transport import Request
+from hpcdist.transport import PersistentRequest
 from hpcdist.util.backoff import wait_until
 from hpcdist.util.recorder import RECORDER, CallSpans, Kind
 from hpcdist.util.watchdog import WATCHDOG, Need
@@ -49,7 +49,7 @@ class Bound(ABC):
     """
 
     executor: str
-    requests: list[Request]
+    requests: list[PersistentRequest]
     payload = 0
     needed: Need | None = None
     spins = False

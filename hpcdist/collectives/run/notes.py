@@ -13,7 +13,7 @@ CHECKS = {Action.SEND_CHECK: Kind.SEND, Action.RECEIVE_CHECK: Kind.RECEIVE}
 MOVES = {Action.SEND: Kind.SEND, Action.RECEIVE: Kind.RECEIVE, Action.FETCH: Kind.COPY}
 
 
-class Notes:
+class ScheduleNotes:
     """Makes the notes of `rank` in `schedule`. `ranks` has the world rank of each peer."""
 
     def __init__(self, schedule: Schedule, rank: int, ranks: Sequence[int]) -> None:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from hpcdist.schedule.order import ExecutorAction
 from hpcdist.schedule.program import Operation
-from hpcdist.transport import Request
+from hpcdist.transport import PersistentRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Call:
 
     act: ExecutorAction
     operation: Operation | None = None
-    request: Request | None = None
+    request: PersistentRequest | None = None
     op: str = ""
     sources: tuple[NDArray, ...] = ()
     targets: tuple[NDArray, ...] = ()

@@ -13,11 +13,11 @@ from hpcdist.collectives.run.operations import Call
 from hpcdist.device.accelerator import Accelerator, DeviceArray, Event, Stream, idle
 from hpcdist.device.shared_streams import shared_streams
 from hpcdist.schedule.order import ExecutorAction
-from hpcdist.transport import PolledRequest, Request
+from hpcdist.transport import PersistentRequest, PolledRequest
 
 
 class DeviceRequest(PolledRequest):
-    """A `Request` that completes when the work that `stream` holds at its start has finished."""
+    """A `PersistentRequest` that completes when the work that `stream` holds at its start has finished."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -36,7 +36,7 @@ class DeviceRequest(PolledRequest):
 
 
 class InputReady(DeviceRequest):
-    """A `Request` that completes when the caller's stream has finished with a collective's arrays.
+    """A `PersistentRequest` that completes when the caller's stream has finished with a collective's arrays.
 
     The host polls for that, because a shared stream that waited for a late gradient would hold up earlier buckets.
 
@@ -116,7 +116,7 @@ def on_stream(stream: Stream, calls: Iterable[Call]) -> list[Call]:
     return stream_calls + start_and_wait(DeviceRequest(stream))
 
 
-def start_and_wait(request: Request) -> list[Call]:
+def start_and_wait(request: PersistentRequest) -> list[Call]:
     """Return the calls that start `request` and wait for it."""
     return [Call(ExecutorAction.START, request=request), Call(ExecutorAction.WAIT, request=request)]
 
@@ -124,7 +124,7 @@ def start_and_wait(request: Request) -> list[Call]:
 class StagedSend:
     """A send of device `memory`. `request` sends the pinned array `staging`, after `stream` has filled it."""
 
-    def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
+    def __init__(self, request: PersistentRequest, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
         self._request = request
         self._stream = stream
         self._memory = memory
@@ -143,7 +143,7 @@ class StagedSend:
 class StagedReceive:
     """A receive into device `memory`. `request` fills the pinned array `staging`, which `stream` then copies."""
 
-    def __init__(self, request: Request, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
+    def __init__(self, request: PersistentRequest, stream: Stream, memory: DeviceArray, staging: NDArray) -> None:
         self._request = request
         self._copy = partial(stream.copy, memory, staging)
         self.start = request.start

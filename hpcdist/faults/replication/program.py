@@ -20,7 +20,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import OpKind, Program
 from hpcdist.transport.coded import CodedTransport
-from hpcdist.transport.keyed import Key
+from hpcdist.transport.keyed import MessageKey
 from hpcdist.util.backoff import wait_until
 
 SEGMENT = 1 << 20  # segment size in bytes; each segment is one log entry
@@ -36,15 +36,15 @@ class GroupTransport:
 
     def send(self, memory: NDArray, peer: int, tag: int) -> _Send:
         """Create a persistent send to the group `peer`."""
-        return _Send(self.replica, Key(0, 0, *next(self._keys), self.rank), flat_bytes(memory), peer)
+        return _Send(self.replica, MessageKey(0, 0, *next(self._keys), self.rank), flat_bytes(memory), peer)
 
     def receive(self, memory: NDArray, peer: int, tag: int) -> _Receive:
         """Create a persistent receive from the group `peer`."""
-        return _Receive(self.replica, Key(0, 0, *next(self._keys), peer), flat_bytes(memory))
+        return _Receive(self.replica, MessageKey(0, 0, *next(self._keys), peer), flat_bytes(memory))
 
 
 class _Message:
-    def __init__(self, replica: Replica, key: Key, memory: Bytes, peer: int = -1) -> None:
+    def __init__(self, replica: Replica, key: MessageKey, memory: Bytes, peer: int = -1) -> None:
         self.replica, self.key, self.memory, self.peer = replica, key, memory, peer
 
     def wait(self) -> None:

@@ -12,8 +12,8 @@ from mpi4py import MPI
 
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on
-from hpcdist.sgd.loop.batches import Epoch, Source, source_of
-from hpcdist.sgd.loop.parts import Absent, Part, Scores, named_objects, part_of
+from hpcdist.sgd.loop.batches import BatchSource, Epoch, source_of
+from hpcdist.sgd.loop.parts import Absent, Part, ValuesPart, named_objects, part_of
 from hpcdist.sgd.loop.private_names import check_private_names
 from hpcdist.sgd.loop.seeds import is_generator
 from hpcdist.sgd.loop.storage import STEP_STATE
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from hpcdist.sgd.loop.torch_step import StepState
 
 
-class Contents:
+class RunContents:
     """The parts and generators of a run, and what it needs for PyTorch if the program has imported that.
 
     Args:
@@ -61,7 +61,7 @@ class Contents:
         if has_torch:
             self.parts[STEP_STATE] = self.torch = torch_step.StepState(self.parts, warn)
             self._loaders = torch_loader.Loaders()
-        self.parts["values"] = Scores(values)
+        self.parts["values"] = ValuesPart(values)
         self._optimizers = [each for each in self.objects() if isinstance(each, DistributedOptimizer)]
 
     def agree_on_parts(self, comm: MPI.Intracomm) -> None:
@@ -110,7 +110,7 @@ class Contents:
             hooks.enter_context(self.torch.watching())
             self.loader_problems = hooks.enter_context(watching_other_loaders(open_step, self.objects()))
 
-    def source_of(self, loader: Any, epoch: Epoch) -> Source:
+    def source_of(self, loader: Any, epoch: Epoch) -> BatchSource:
         """Return the source of an epoch's batches. Raise ValueError or TypeError if `loader` cannot be one."""
         if self._loaders and isinstance(loader, sys.modules["torch"].utils.data.DataLoader):
             source = self._loaders.source_of(loader, epoch)

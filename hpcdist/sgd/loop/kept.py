@@ -27,7 +27,7 @@ from hpcdist.sgd.loop.seeds import is_generator
 LOOP_CALL = re.compile(r"([\w.]+)\.(epochs|enumerate)\(")
 
 
-class Key(NamedTuple):
+class VariableKey(NamedTuple):
     """A variable, such as "best" or "self.best", in the function that runs the outer loop or contains the inner one."""
 
     function: str
@@ -114,7 +114,7 @@ def pasted_lines(name: str, place: str, code: CodeType) -> int:
     return len(re.findall(rf"(?m)^[^#\n]*\.restored\(.{re.escape(name)}['\"]", source))
 
 
-def remedy(places: Mapping[Key, str], unbound: Collection[str], unsaveable: Iterable[Key] = ()) -> str:
+def remedy(places: Mapping[VariableKey, str], unbound: Collection[str], unsaveable: Iterable[VariableKey] = ()) -> str:
     """Return the lines to paste for these variables, given the place of each one's loop."""
     lines: dict[str, list[str]] = {}
     missing = [key.name for key in unsaveable]

@@ -9,8 +9,8 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.checkpoint.nested import items_of
-from hpcdist.sgd.loop.kept import Key, pasted_lines, place_of, remedy, with_state
-from hpcdist.sgd.loop.notes import ANYWAY, Notes, Problems, or_harmless
+from hpcdist.sgd.loop.kept import VariableKey, pasted_lines, place_of, remedy, with_state
+from hpcdist.sgd.loop.notes import ANYWAY, Problems, RunNotes, or_harmless
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
@@ -37,7 +37,7 @@ class Losses:
         self,
         comm: MPI.Intracomm,
         variables: Variables,
-        notes: Notes,
+        notes: RunNotes,
         harmless: Collection[str],
         record: Mapping[str, Any],
         stored: dict[str, Any],
@@ -47,12 +47,12 @@ class Losses:
         self._notes = notes
         self._harmless = harmless
         self._stored = stored
-        self._blocking = {Key(*key): place for *key, place in record.get("blocking", ())}
+        self._blocking = {VariableKey(*key): place for *key, place in record.get("blocking", ())}
         self._after_loop = record.get("blocking after the loop", ())
         self._unbound = {*record.get("unbound", ())}
         self._unsaved = [name for name in record.get("unsaved", ()) if not variables.is_harmless(name)]
         self._has_verdicts = "blocking" in record
-        self._asked: set[Key] = set()
+        self._asked: set[VariableKey] = set()
         self._holders: dict[str, int] = {}
         self._held: dict[int, str] = {}
         self._code: CodeType | None = None
@@ -60,7 +60,7 @@ class Losses:
 
     def restored(self, name: str, initial: Any, is_inner: bool) -> Any:
         """See `Run`. This does not communicate."""
-        key = Key(loop_frame().f_code.co_name, name, is_inner)
+        key = VariableKey(loop_frame().f_code.co_name, name, is_inner)
         self._variables.kept.add(key)
         if name in self._unsaved and str(key) not in self._stored:
             self._notes.warn(f"the stopped run had changed {name}, but its checkpoint lacks it, so it starts anew")
@@ -154,7 +154,7 @@ class Losses:
             record["blocking after the loop"] = sorted({key.name for _, _, each in by_rank for key in each})
         return record
 
-    def _warn(self, names: list[str], blocking: dict[Key, str]) -> None:
+    def _warn(self, names: list[str], blocking: dict[VariableKey, str]) -> None:
         blockers = [*dict.fromkeys(key.name for key in blocking)]
         verdict = f"A resume will be refused, because {', '.join(blockers)} {CONSEQUENCE}. "
         verdict += remedy(blocking, self._unbound)

@@ -39,7 +39,7 @@ def diagnostic(subject: str, otherwise: Callable[[], Any]) -> Callable[[Callable
     return decorate
 
 
-class Notes:
+class RunNotes:
     """Logs each message once, on rank 0."""
 
     def __init__(self, rank: int) -> None:

@@ -84,7 +84,7 @@ class Carried(Part):
         return True
 
 
-class Arrays(Part):
+class ArraysPart(Part):
     """An array, or a dict, list or tuple of arrays and plain values."""
 
     is_plain = True
@@ -107,7 +107,7 @@ class Arrays(Part):
             raise ValueError(f"the checkpoint lacks its entry {missing[0]!r}")
 
 
-class Scores(Arrays):
+class ValuesPart(ArraysPart):
     """`Run.values`. An entry that the checkpoint lacks keeps its initial value."""
 
     must_be_finite = False
@@ -152,7 +152,7 @@ def part_of(name: str, value: Any) -> Part:
             "keep numbers in run.values, pass an object's attributes as vars(x), and keep JAX arrays in a dict that "
             "the loop updates. Run's settings are save_every, keep, values, comm, harmless, may_differ and verify"
         )
-    return Arrays(value)
+    return ArraysPart(value)
 
 
 def _is_stateful(value: object) -> bool:

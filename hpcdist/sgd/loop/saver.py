@@ -107,7 +107,7 @@ class Accumulation:
         return 0 < self._batches < self._longest and self._updates() == self._latest and self._may_be_pending()
 
 
-class Saver:
+class RunSaver:
     """Saves a run when a checkpoint is due or a signal has arrived. All methods are collective.
 
     Args:

@@ -20,7 +20,7 @@ import numpy as np
 from torch.utils import data
 
 from hpcdist.errors import ArgumentError
-from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, Drawn, Epoch, Sampled, Source, fingerprint
+from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, BatchSource, Drawn, Epoch, Sampled, fingerprint
 from hpcdist.sgd.loop.migration import may_repeat_first_order
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.seeds import is_generator, seeded
@@ -39,7 +39,7 @@ class Loaders:
         self._copy: Any = None
         self._requests = _Requests()
 
-    def source_of(self, loader: data.DataLoader, epoch: Epoch) -> Source:
+    def source_of(self, loader: data.DataLoader, epoch: Epoch) -> BatchSource:
         """Return the source of an epoch's batches."""
         batcher = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         owners = {"loader": loader, "batcher": batcher, "sampler": getattr(batcher, "sampler", None)}
@@ -66,7 +66,7 @@ class Loaders:
             held = [*inspect.getgeneratorlocals(iterable).values()]
         return sum(isinstance(each, data.DataLoader) for each in held) == 1
 
-    def _order_of(self, batcher: Any, epoch: Epoch) -> Source:
+    def _order_of(self, batcher: Any, epoch: Epoch) -> BatchSource:
         if isinstance(batcher, DistributedSampler):
             return _Filled(batcher, epoch)
         is_plain = type(batcher) is data.BatchSampler
@@ -160,20 +160,20 @@ def _subsets(dataset: Any, depth: int = 4) -> Iterator[tuple[int, str]]:
                 yield from _subsets(inner, depth - 1)
 
 
-class Streamed(Source):
+class Streamed(BatchSource):
     """A DataLoader that decides on its batches itself. Accelerate's counts its epochs, and may shuffle by that."""
 
     def split(self) -> list[tuple[int, str]]:
-        """See `Source`."""
+        """See `BatchSource`."""
         return _split_of(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
-        """See `Source`."""
+        """See `BatchSource`."""
         is_counting = hasattr(self._loader, "synchronized_generator") or hasattr(self._loader, "split_batches")
         return {"iteration": self._loader.iteration} if is_counting and hasattr(self._loader, "iteration") else {}
 
     def seek(self, index: int, samples: int, mark: dict[str, Any], is_resized: bool) -> bool:
-        """See `Source`."""
+        """See `BatchSource`."""
         if "iteration" in mark:
             self._loader.iteration = mark["iteration"]
         return super().seek(index, samples, mark, is_resized)
@@ -189,10 +189,10 @@ class _Requests:
         return self.upcoming
 
 
-class _Loaded(Source):
+class _Loaded(BatchSource):
     """A DataLoader that reads the batches whose indices come from `order`."""
 
-    def __init__(self, loader: data.DataLoader, epoch: Epoch, order: Source, requests: _Requests) -> None:
+    def __init__(self, loader: data.DataLoader, epoch: Epoch, order: BatchSource, requests: _Requests) -> None:
         super().__init__(loader, epoch)
         self.is_global = order.is_global
         self._order = order
@@ -226,7 +226,7 @@ class _Loaded(Source):
             yield Drawn(batch, request.samples, request.batch)
 
 
-def _requests_for(order: Source, epoch: Epoch, has_workers: bool, requested: deque[Drawn]) -> Iterator[Any]:
+def _requests_for(order: BatchSource, epoch: Epoch, has_workers: bool, requested: deque[Drawn]) -> Iterator[Any]:
     for number, drawn in enumerate(order.batches(), order.index):
         requested.append(drawn)
         indices = drawn.batch
@@ -236,7 +236,7 @@ def _requests_for(order: Source, epoch: Epoch, has_workers: bool, requested: deq
         yield OnArrival(seeded, *seeds, indices) if has_workers else seeded(*seeds, indices)
 
 
-class _AnyOrder(Source):
+class _AnyOrder(BatchSource):
     """Any sampler, which may be endless. It continues by drawing the earlier indices again."""
 
     def __init__(self, batcher: Any, epoch: Epoch) -> None:
@@ -264,7 +264,7 @@ class _AnyOrder(Source):
         return map(Drawn, self._upcoming)
 
 
-class _DistributedOrder(Source):
+class _DistributedOrder(BatchSource):
     """PyTorch's DistributedSampler. The samples that remain can be divided among any number of ranks."""
 
     def __init__(self, batcher: data.BatchSampler, epoch: Epoch) -> None:

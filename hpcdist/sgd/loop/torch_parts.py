@@ -22,9 +22,9 @@ def parts_of(name: str, value: Any) -> dict[str, Part]:
     if isinstance(value, torch.nn.Module):
         return {name: Module(name, value)}
     if isinstance(value, torch.optim.Optimizer) and hasattr(value, "consolidate_state_dict"):
-        return {name: ZeroSettings(value), f"{name}.local": Optimizer(value.optim)}
+        return {name: ZeroSettings(value), f"{name}.local": OptimizerPart(value.optim)}
     if isinstance(value, torch.optim.Optimizer):
-        return {name: Optimizer(value)}
+        return {name: OptimizerPart(value)}
     if isinstance(value, torch.optim.lr_scheduler.LRScheduler):
         return {name: Scheduler(value)}
     return {}
@@ -92,7 +92,7 @@ class Module(Part):
         return self.plain.state_dict(keep_vars=True)
 
 
-class Optimizer(Part):
+class OptimizerPart(Part):
     """An optimizer, whose parameters may be DTensors or those of sharded experts."""
 
     def state(self) -> Any:

@@ -30,7 +30,7 @@ import xxhash
 
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place
-from hpcdist.sgd.loop.kept import Key, copied, place_of, state_of
+from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
 from hpcdist.sgd.optimizer import OWNERS
@@ -69,7 +69,7 @@ class Changes(NamedTuple):
     """
 
     names: list[str]
-    blocking: dict[Key, str]
+    blocking: dict[VariableKey, str]
     unbound: list[str]
 
 
@@ -100,7 +100,7 @@ class Variables:
         self._moving: set[str] = set()  # variables that an inner loop has changed, and that matter
         self._above: set[str] | None = None  # the names in the code above the inner loop, once that has run
         self._watched: set[str] = set()  # those of them that each epoch compares
-        self._at_epoch: dict[Key, dict[str, Any]] = {}  # of the kept ones among them
+        self._at_epoch: dict[VariableKey, dict[str, Any]] = {}  # of the kept ones among them
         self._first_paths: dict[bool, set[tuple]] = {}  # of the outer and the inner loop
         self._saved: set[int] = set()  # what the parts could reach at the latest look
         self._verdicts: dict[tuple, bool] = {}
@@ -111,7 +111,7 @@ class Variables:
         self._visits: Counter[str] = Counter()  # by variable, in one summary
         self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
         self.named: list[str] = []
-        self.kept: set[Key] = set()
+        self.kept: set[VariableKey] = set()
 
     @diagnostic("the variables", lambda: None)
     def watch(self, saved: Iterable[object], is_inner: bool) -> None:
@@ -153,7 +153,7 @@ class Variables:
         if self._watched and self._loops:
             for name, places in self._changed(self._loops[0], [], self._watched).items():
                 if self._blocks(self._loops[0], name, places):
-                    self.kept.add(Key(self._loops[0].code.co_name, name, False))
+                    self.kept.add(VariableKey(self._loops[0].code.co_name, name, False))
         if self._above and self._loops:
             self.kept.update(self._first_assigned(self._loops[0]))
         used = [key for key in self.kept if not key.is_inner and self._is_used_above(key.name)]
@@ -180,7 +180,9 @@ class Variables:
                 is_outers = is_shared and name in changes.names and not self._is_used_above(name)
                 blocks = (not loop.is_inner or (in_epoch and not is_outers)) and self._blocks(loop, name, places)
                 if blocks:
-                    changes.blocking[Key(loop.code.co_name, name, loop.is_inner)] = place_of(loop.code, loop.line)
+                    changes.blocking[VariableKey(loop.code.co_name, name, loop.is_inner)] = place_of(
+                        loop.code, loop.line
+                    )
                 value = _found(variables, name)
                 is_position = type(value) is int and value in position and name.rpartition(".")[2] not in counters
                 if blocks or not is_position:
@@ -195,10 +197,12 @@ class Variables:
             companions = (path[0] for path in loop.before if path[0].rpartition(".")[2] in self._companions)
             for name in chain(self._assigned_numbers(loop), (name for name in companions if name in changes.names)):
                 if self._blocks(loop, name, {(*name.split("."),)}):
-                    changes.blocking.setdefault(Key(loop.code.co_name, name, False), place_of(loop.code, loop.line))
+                    changes.blocking.setdefault(
+                        VariableKey(loop.code.co_name, name, False), place_of(loop.code, loop.line)
+                    )
         return changes
 
-    def _first_assigned(self, loop: Loop) -> list[Key]:
+    def _first_assigned(self, loop: Loop) -> list[VariableKey]:
         """Return the variables that the loop has created, and that a resume may read before it assigns them again."""
         if loop.code not in self._reads:
             reads = self._reads[loop.code] = set()
@@ -206,7 +210,7 @@ class Variables:
             Flow(_frames(), lambda _: False, loop.code, loop.line, places, False, reads=reads).matters()
         variables = _running(loop.code) if self._reads[loop.code] else {}
         names = (name for name in sorted(self._reads[loop.code] & variables.keys()) if not self.is_harmless(name))
-        return [Key(loop.code.co_name, name, loop.is_inner) for name in names if state_of(variables[name])]
+        return [VariableKey(loop.code.co_name, name, loop.is_inner) for name in names if state_of(variables[name])]
 
     def _assigned_numbers(self, loop: Loop) -> Iterator[str]:
         """Yield the numbers that the loop may assign: its variables, and attributes that their objects' methods set."""
@@ -222,7 +226,7 @@ class Variables:
                 yield name
 
     @diagnostic("the variables", list)
-    def needed_after_loop(self, keys: Iterable[Key]) -> list[Key]:
+    def needed_after_loop(self, keys: Iterable[VariableKey]) -> list[VariableKey]:
         """Return those of the outer loop's variables that matter even if the loop is skipped."""
         outer = (key for key in keys if not key.is_inner)
         return [key for key in outer if self._blocks(self._loops[0], key.name, {(*key.name.split("."),)}, True)]
@@ -240,12 +244,12 @@ class Variables:
         return values
 
     @diagnostic("the variables", bool)
-    def has_value(self, key: Key, stored: Mapping[str, Any] | None) -> bool:
+    def has_value(self, key: VariableKey, stored: Mapping[str, Any] | None) -> bool:
         """Return whether a number or a NumPy array is as it was stored, because the script has restored it itself."""
         pair: tuple[Any, Any] = (stored or {}).get("value"), self._state(key).get("value")
         return all(isinstance(each, Number | np.ndarray) for each in pair) and np.array_equal(*pair)
 
-    def _state(self, key: Key) -> dict[str, Any]:
+    def _state(self, key: VariableKey) -> dict[str, Any]:
         frames = (frame for frame in _callers() if frame.f_code.co_name == key.function)
         with suppress(StopIteration, AttributeError):
             return state_of(attrgetter(key.name)(SimpleNamespace(**variables_of(next(frames)))))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpcdist.optim.layers import Layer
+from hpcdist.optim.layers import LayerRange
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -23,7 +23,7 @@ STEPS_PER_AGREEMENT = 256  # the ranks agree on an order after steps 1, 2, 4 and
 class Bucket:
     """Adjacent layers of a flat buffer whose gradients are reduced together."""
 
-    layers: tuple[Layer, ...]
+    layers: tuple[LayerRange, ...]
 
     @property
     def start(self) -> int:
@@ -36,7 +36,7 @@ class Bucket:
         return self.layers[-1].stop
 
 
-def buckets_of(layers: Sequence[Layer], itemsize: float, nbytes: int = DEFAULT) -> tuple[Bucket, ...]:
+def buckets_of(layers: Sequence[LayerRange], itemsize: float, nbytes: int = DEFAULT) -> tuple[Bucket, ...]:
     """Group layers into buckets, starting from the last layer.
 
     Args:
@@ -48,7 +48,7 @@ def buckets_of(layers: Sequence[Layer], itemsize: float, nbytes: int = DEFAULT) 
         The buckets, last layers first.
     """
     buckets: list[Bucket] = []
-    pending: list[Layer] = []
+    pending: list[LayerRange] = []
     count = 0
     for layer in reversed(layers):
         pending.insert(0, layer)

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpcdist.codecs.columns import Columns
-from hpcdist.optim.layers import FIRST_AXIS, Layer
+from hpcdist.optim.layers import FIRST_AXIS, LayerRange
 
 VECTOR_COLUMN = 512  # the most values of a vector that share two means
 
@@ -44,7 +44,7 @@ class ColumnLayout:
         codec: The quantizer for the values in that order.
     """
 
-    def __init__(self, layers: Sequence[Layer], output_axis: int | None, start: int, stop: int) -> None:
+    def __init__(self, layers: Sequence[LayerRange], output_axis: int | None, start: int, stop: int) -> None:
         self.order: NDArray | None = None
         lengths: list[NDArray] = [np.zeros(0, np.int64)]
         for layer in layers:

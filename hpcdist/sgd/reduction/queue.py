@@ -37,7 +37,7 @@ FIRST_WINDOW = 2  # transfers
 POLLS_PER_STEP = 1  # enough, because the other buckets keep the link busy in between
 
 
-class Transfer(NamedTuple):
+class BucketTransfer(NamedTuple):
     """The reduction or the all-gather of one bucket, and the slot of scratch memory that its plans use."""
 
     run: BucketReducer
@@ -64,10 +64,10 @@ class BucketQueue:
         self._waits_in_engine = waits_in_engine
         self._most_active = 1 if one_at_a_time else math.inf
         self._lock = Lock()  # held by the thread that starts and polls transfers
-        self._waiting: deque[tuple[Transfer, Event | None]] = deque()  # each with the end of the GPU's work on it
-        self._active: dict[int, Transfer] = {}  # by slot, the oldest first
+        self._waiting: deque[tuple[BucketTransfer, Event | None]] = deque()  # each with the end of the GPU's work on it
+        self._active: dict[int, BucketTransfer] = {}  # by slot, the oldest first
         self._window = math.inf  # the most active transfers
-        self._unfinished: set[Transfer] = set()
+        self._unfinished: set[BucketTransfer] = set()
         self._pending: PendingRun | None = None
         self._error: BaseException | None = None
         self._pace = Pace(POLLS_PER_STEP)
@@ -79,7 +79,7 @@ class BucketQueue:
         on_device = self._device is not None
         return any(resolve_progress_mode(AUTO, topology, on_device) == THREAD for topology in self._topologies)
 
-    def submit(self, transfers: Sequence[Transfer], first_is_urgent: bool = False) -> None:
+    def submit(self, transfers: Sequence[BucketTransfer], first_is_urgent: bool = False) -> None:
         """Append transfers whose input is complete, or on a GPU has been enqueued on the current stream.
 
         Concurrent transfers share the link. So if the `first_is_urgent`, their number grows only as they complete.
@@ -111,7 +111,7 @@ class BucketQueue:
     def _has_local_work(self) -> bool:
         return any(transfer.run.has_local_work for transfer in [*self._active.values()])
 
-    def wait(self, transfer: Transfer | None = None) -> None:
+    def wait(self, transfer: BucketTransfer | None = None) -> None:
         """Block until `transfer` is complete, or all are. Raise any error that the progress thread has met."""
 
         def is_complete() -> bool:
@@ -185,7 +185,7 @@ class BucketQueue:
         with made_current():
             run.start()
 
-    def _finish(self, transfer: Transfer) -> None:
+    def _finish(self, transfer: BucketTransfer) -> None:
         del self._active[transfer.slot]
         self._window += 1
         plan = transfer.run.plan
@@ -238,7 +238,7 @@ class ThreadQueue:
     def __init__(self) -> None:
         self._started: deque[Plan] = deque()
 
-    def submit(self, transfers: Sequence[Transfer], first_is_urgent: bool = False) -> None:
+    def submit(self, transfers: Sequence[BucketTransfer], first_is_urgent: bool = False) -> None:
         """See `BucketQueue.submit`."""
         for transfer in transfers:
             transfer.run.plan.start(CALLS)
@@ -247,7 +247,7 @@ class ThreadQueue:
     def advance(self) -> None:
         """Do nothing: the thread completes the transfers alone."""
 
-    def wait(self, transfer: Transfer | None = None) -> None:
+    def wait(self, transfer: BucketTransfer | None = None) -> None:
         """Block until all transfers are complete. Raise the first error."""
         while self._started:
             self._started[0].wait()

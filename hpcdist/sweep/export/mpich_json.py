@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.collectives.choose.table import Bracket
-from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path
+from hpcdist.sweep.export.table import AUTO, Table, TuningFormat, shell_path
 from hpcdist.util.text_files import parse_json, read_text
 
 Tree = dict[str, Any]
@@ -130,4 +130,4 @@ def use(path: Path) -> list[str]:
     ]
 
 
-FORMAT = Format("MPICH", ALGORITHMS, write, use, has_base=True)
+FORMAT = TuningFormat("MPICH", ALGORITHMS, write, use, has_base=True)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcdist.collectives.choose.table import Bracket
-from hpcdist.sweep.export.table import AUTO, Format, Table, shell_path, spans
+from hpcdist.sweep.export.table import AUTO, Table, TuningFormat, shell_path, spans
 
 ALLREDUCE = 2
 ALGORITHMS = {
@@ -94,4 +94,4 @@ def _rules(brackets: Sequence[Bracket]) -> Iterator[dict[str, Any]]:
             yield rule | ({"seg_size": bracket.segment_nbytes} if bracket.segment_nbytes else {})
 
 
-CLASSIC, JSON = (Format("Open MPI", ALGORITHMS, form, use) for form in (write, write_json))
+CLASSIC, JSON = (TuningFormat("Open MPI", ALGORITHMS, form, use) for form in (write, write_json))

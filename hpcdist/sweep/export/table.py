@@ -21,7 +21,7 @@ MEASURE = "hpcdist run -n 4 -- hpcdist sweep --library-algorithms --json sweep.j
 
 
 @dataclass(frozen=True)
-class Format:
+class TuningFormat:
     """A tuning file format.
 
     Attributes:
@@ -39,7 +39,7 @@ class Format:
     has_base: bool = False
 
 
-def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> Table:
+def table(records: Sequence[Record], form: TuningFormat, nodes: int | None = None) -> Table:
     """Return the MPI library's fastest algorithm per rank count and size range, for writing a tuning file.
 
     Only algorithms that the file format supports are considered. Each choice applies to all dtypes and operations.
@@ -65,7 +65,7 @@ def table(records: Sequence[Record], form: Format, nodes: int | None = None) -> 
     return found
 
 
-def named(records: Sequence[Record], form: Format, nodes: int | None) -> list[Record]:
+def named(records: Sequence[Record], form: TuningFormat, nodes: int | None) -> list[Record]:
     """Return the correct results of those individual MPI library algorithms that the file format `form` supports.
 
     Raises:

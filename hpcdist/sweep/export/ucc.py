@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hpcdist.sweep.export.table import Format, Table, shell_path, translated
+from hpcdist.sweep.export.table import Table, TuningFormat, shell_path, translated
 
 ALGORITHMS = {
     "recursive_doubling": "knomial",
@@ -39,4 +39,4 @@ def use(path: Path) -> list[str]:
     ]
 
 
-FORMAT = Format("", ALGORITHMS, write, use)
+FORMAT = TuningFormat("", ALGORITHMS, write, use)

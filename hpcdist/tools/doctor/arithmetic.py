@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.collectives.run.host.arguments import Elements, Layout, RunArguments, TypedProgram
+from hpcdist.collectives.run.host.arguments import Elements, EngineLayout, RunArguments, TypedProgram
 from hpcdist.device.buffers import address_of
 from hpcdist.kernels.exact_sum import accumulate, rounded
 from hpcdist.kernels.extension import ENGINE, LOOPS, REINSTALL, load
@@ -17,7 +17,7 @@ from hpcdist.kernels.reduce import DTYPES
 from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.unbound import Action, Instruction, Place, Region, Stage, UnboundProgram
 from hpcdist.tools.doctor.finding import FAIL, OK, SKIP, Finding, listing
-from hpcdist.transport import Library
+from hpcdist.transport import EngineLibrary
 
 NAME = "compiled sums"
 _COUNT = 67  # elements, enough for a vector loop and its tail
@@ -58,7 +58,7 @@ def _reduce_into(target: NDArray, source: NDArray, op: str) -> None:
     combine = Instruction(Action.COMBINE, 0, 1, place, operands, (place,), divisor=7 if op == "avg" else 1)
     code = UnboundProgram(Schedule(op, 1, 1, ()), (Stage((combine,)),))
     program = TypedProgram(code, Elements(target.itemsize, target.dtype, op), NAME)
-    engine = load(ENGINE).module.Engine(Library(), Layout((), 0, 0, 0, False, 0, 0, 0))
+    engine = load(ENGINE).module.Engine(EngineLibrary(), EngineLayout((), 0, 0, 0, False, 0, 0, 0))
     engine.bind(program.compiled(), RunArguments(address_of(source), address_of(target), length=target.size))
     engine.begin()
     engine.resume(True)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from hpcdist.algorithms.recursive_multiplying import recursive_multiplying
 from hpcdist.algorithms.table import Trait, family_of
-from hpcdist.collectives.run.host.arguments import DONE, Elements, Layout, Neighbor, RunArguments, TypedProgram
+from hpcdist.collectives.run.host.arguments import DONE, Elements, EngineLayout, Neighbor, RunArguments, TypedProgram
 from hpcdist.collectives.run.host.reference import ReferenceEngine
 from hpcdist.device.buffers import address_of
 from hpcdist.errors import ScheduleError
@@ -27,7 +27,7 @@ from hpcdist.schedule.program import HERE
 from hpcdist.schedule.reach import reach
 from hpcdist.schedule.reference import apply
 from hpcdist.schedule.stages import CheckPattern, Sizes, lower_unbound, lower_zero_copy, with_check
-from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Node, UnboundProgram
+from hpcdist.schedule.unbound import BANK_HEADER, BANKS, CHECK_HEADER, MAILBOXES, Neighborhood, UnboundProgram
 
 WORD = 8  # bytes per element
 CALLS = 3  # by each rank, so that banks are used again
@@ -102,7 +102,9 @@ class _Message:
 class _Rank(ReferenceEngine):
     """An engine that reports its accesses. It is also its own communicator and status."""
 
-    def __init__(self, rank: int, layout: Layout, memory: _Memory, network: dict, flags: dict[int, NDArray]) -> None:
+    def __init__(
+        self, rank: int, layout: EngineLayout, memory: _Memory, network: dict, flags: dict[int, NDArray]
+    ) -> None:
         super().__init__(self, 0, self, layout)
         self.rank, self.received, self._shared, self._network, self._flags = rank, 0, memory, network, flags
 
@@ -146,7 +148,7 @@ class _Rank(ReferenceEngine):
         self.running = False
 
 
-def nodes_of(topology: Sequence[int] | Hierarchy, bank_nbytes: int) -> list[Node]:
+def nodes_of(topology: Sequence[int] | Hierarchy, bank_nbytes: int) -> list[Neighborhood]:
     """Return each rank's view of its node."""
     hierarchy = topology if isinstance(topology, Hierarchy) else Hierarchy(topology)
     return [hierarchy.node_of(rank, bank_nbytes) for rank in range(hierarchy.size)]
@@ -159,7 +161,7 @@ def expected_results(schedule: Schedule, inputs: NDArray) -> NDArray:
 
 def run_interleaved(
     programs: Sequence[UnboundProgram],
-    nodes: Sequence[Node],
+    nodes: Sequence[Neighborhood],
     inputs: NDArray,
     verify: Callable[[int, int, NDArray], None],
     seed: int,
@@ -185,7 +187,7 @@ def run_interleaved(
         neighbors = (arrays[other] for other in node.ranks)
         addresses = tuple(Neighbor(*map(address_of, (own[2], own[in_place], own[1]))) for own in neighbors)
         places = address_of(turns), False, address_of(outgoing), address_of(incoming), check * WORD
-        engine = _Rank(rank, Layout(addresses, node.me, node.bank_nbytes, *places), memory, network, flags)
+        engine = _Rank(rank, EngineLayout(addresses, node.me, node.bank_nbytes, *places), memory, network, flags)
         engine.scratch = scratch
         engine.bind(typed[rank], RunArguments(address_of(source), address_of(target), length=count))
         for call, values in enumerate(inputs[:, rank]):
@@ -217,7 +219,7 @@ def _interleave(ranks: dict[int, Iterator[bool]], random: Random) -> None:
 
 
 def programs_for(
-    schedule: Schedule, nodes: Sequence[Node], mode: str, sizes: Sizes, average: bool, in_place: bool
+    schedule: Schedule, nodes: Sequence[Neighborhood], mode: str, sizes: Sizes, average: bool, in_place: bool
 ) -> list[UnboundProgram]:
     """Return each rank's program in one of `MODES`, as a blocking call builds it, or as a plan does for zero-copy."""
     leaders = sorted({node.ranks[0] for node in nodes})

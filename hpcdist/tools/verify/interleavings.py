@@ -22,7 +22,7 @@ from hpcdist.schedule.ir import Schedule
 from hpcdist.schedule.layout import near_equal
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.order import ExecutorAction, in_order
-from hpcdist.schedule.program import HERE, Access, Memory, Operation, OpKind, Program
+from hpcdist.schedule.program import HERE, Access, AddressSpace, Operation, OpKind, Program
 from hpcdist.schedule.reach import Reach, reach
 
 PRESCALE_MARK, REMAINDER_MARK = 3, 5  # divisions are replaced by these factors, which exposes missing or repeated ones
@@ -75,7 +75,7 @@ def meet(one: Access, other: Access) -> bool:
 class _RankState:
     """The execution state of one simulated rank: its memory and the progress of its operations."""
 
-    def __init__(self, program: RankProgram, memory: Memory, driver: str) -> None:
+    def __init__(self, program: RankProgram, memory: AddressSpace, driver: str) -> None:
         self.program, self.memory = program, memory
         self.operations = program.operations
         self.complete = [False] * len(self.operations)
@@ -168,7 +168,7 @@ class _RankState:
         count = self.memory.number(op.counter.start) * op.counter.each if op.counter else op.count
         return self.memory.view(op.start, int(count))
 
-    def _memory_of(self, rank: int, states: Sequence[_RankState]) -> Memory:
+    def _memory_of(self, rank: int, states: Sequence[_RankState]) -> AddressSpace:
         return self.memory if rank == HERE else states[rank].memory
 
     def _check_flight(self, op: Operation, mine: Sequence[Access]) -> None:
@@ -266,7 +266,7 @@ def check_interleaving(
         contents = [np.full(count, -1), values[rank]] if program.reads_input else [values[rank]]
         memories.append(np.concatenate([*contents, np.full(program.inbox + program.outbox, -1)]))
         programs.append(program)
-    run_interleaved(programs, [Memory(memory) for memory in memories], random, driver)
+    run_interleaved(programs, [AddressSpace(memory) for memory in memories], random, driver)
     lengths = np.diff(near_equal(count, schedule.chunks))
     if schedule.contract.kind == "allgather":
         expected, what = values[np.repeat(schedule.contract.owner, lengths), np.arange(count)], "wrong data"
@@ -312,7 +312,7 @@ Flights = dict[tuple[int, int], tuple[deque[int], deque[int]]]
 
 
 def run_interleaved(
-    programs: Sequence[RankProgram], memories: Sequence[Memory], random: Random, driver: str = "any"
+    programs: Sequence[RankProgram], memories: Sequence[AddressSpace], random: Random, driver: str = "any"
 ) -> None:
     """Execute the programs of all ranks in a random legal interleaving, until no rank can make progress.
 

@@ -18,7 +18,7 @@ UpdateId = tuple[int, int]  # identifies an update: (worker, update number)
 
 
 @dataclass(frozen=True)
-class Decision:
+class ServerDecision:
     """A server's next action for one parameter partition.
 
     Attributes:
@@ -39,7 +39,7 @@ class Decider(Protocol):
     def lose(self, worker: int) -> None:
         """Record that a worker has failed."""
 
-    def next(self, version: int, now: float) -> Decision | None:
+    def next(self, version: int, now: float) -> ServerDecision | None:
         """Return which worker updates the server should merge and reply to now, or None if it must wait.
 
         `version` is the number of merges already applied to the parameter partition.
@@ -85,7 +85,7 @@ class MergePolicy:
         self._living.pop(worker, None)
         self._clocks.pop(worker, None)
 
-    def next(self, version: int, now: float) -> Decision | None:
+    def next(self, version: int, now: float) -> ServerDecision | None:
         """Return which pending worker updates to merge and which to reply to at time `now`, or None to keep waiting."""
         weights = self._merge.decide(MergeState(self._arrived, self._living, version, self._times), now)
         merged = weights if isinstance(weights, dict) else {}
@@ -95,7 +95,9 @@ class MergePolicy:
         answered = self._released(now)
         if not (merged or answered):
             return None
-        return Decision({each[:2]: weight for each, weight in merged.items()}, tuple(each[:2] for each in answered))
+        return ServerDecision(
+            {each[:2]: weight for each, weight in merged.items()}, tuple(each[:2] for each in answered)
+        )
 
     def _released(self, now: float) -> list[Arrival]:
         """Remove and return the updates that the server may now reply to, which lets their workers continue.

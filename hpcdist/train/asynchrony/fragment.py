@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcdist.train.asynchrony.messages import Answer, AppliedVersion, Update
+from hpcdist.train.asynchrony.messages import Answer, AppliedVersion, WorkerUpdate
 from hpcdist.train.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.train.asynchrony.wire import Floats, Wire
 
@@ -79,7 +79,7 @@ class Fragment:
         self.version, self.taken, self.awaited = answer.version, step, False
         return answer
 
-    def update(self, worker: int, step: int, rules: Rules, took: tuple[AppliedVersion, ...]) -> Update:
+    def update(self, worker: int, step: int, rules: Rules, took: tuple[AppliedVersion, ...]) -> WorkerUpdate:
         """Build the message that reports this partition's training progress to the server after `step` local steps.
 
         It carries either the latest gradient or a parameter delta: the server's last values minus the local values.
@@ -90,7 +90,7 @@ class Fragment:
         self.sent, self.at, self.awaited = self.sent + 1, step, True
         about = step, self._steps, *self._stats
         self._steps, self._stats = 0, StepStats()
-        return Update(worker, self.sent, self.number, self.version, *about, took, message)
+        return WorkerUpdate(worker, self.sent, self.number, self.version, *about, took, message)
 
     def _packed(self, change: Floats) -> NDArray[Any]:
         """Encode a gradient or parameter delta, with error feedback if the codec is lossy."""

@@ -10,7 +10,7 @@ AppliedVersion = tuple[int, int, int]  # (worker step, partition, version that t
 Buffers = dict[str, NDArray[Any]]  # of a model, by name
 
 
-class Update(NamedTuple):
+class WorkerUpdate(NamedTuple):
     """A worker's gradient or parameter delta for one partition, sent to the server that owns the partition.
 
     Attributes:
@@ -99,7 +99,7 @@ class Notice(Line):
     """A line for the user, and not for the decision log."""
 
 
-class Snapshot(NamedTuple):
+class PartitionSnapshot(NamedTuple):
     """A copy of one parameter partition's state, sent to the first server rank for evaluation and checkpointing.
 
     Attributes:

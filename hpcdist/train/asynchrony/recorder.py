@@ -17,7 +17,7 @@ import numpy as np
 from hpcdist.errors import AgreedError, DivergedError
 from hpcdist.mpi.collective_errors import Failure
 from hpcdist.train.asynchrony.merged import MergedModel
-from hpcdist.train.asynchrony.messages import Line, Notice, Snapshot, Update
+from hpcdist.train.asynchrony.messages import Line, Notice, PartitionSnapshot, WorkerUpdate
 from hpcdist.train.asynchrony.presets import GRADIENTS
 from hpcdist.train.output import progress
 from hpcdist.train.output.log import Row
@@ -38,7 +38,7 @@ class RemoteRecorder:
     def __init__(self, send: Callable[[int, Any], None]) -> None:
         self._send = send
 
-    def take(self, message: Line | Snapshot) -> None:
+    def take(self, message: Line | PartitionSnapshot) -> None:
         """Send rank 0 a snapshot of a server's parameters, or a log line about which updates the server merged."""
         self._send(0, message)
 
@@ -64,7 +64,7 @@ class RunRecorder:
         self._part_count = parts
         self._rate_factor = 1.0 if state.config.waits.sends == GRADIENTS else state.config.waits.inner
         self._warnings: set[str] = set()
-        self._snapshots: dict[int, Snapshot] = {}  # the latest of each partition
+        self._snapshots: dict[int, PartitionSnapshot] = {}  # the latest of each partition
         self.error: AgreedError | None = None
         self._file = AppendedFile(GivenPath(state.config.out) / DECISIONS, "".join(state.decisions).encode())
         self._row: Row | None = None  # held back, so that an evaluation can be added to it
@@ -86,7 +86,7 @@ class RunRecorder:
             agreed = error if isinstance(error, AgreedError) else Failure.of(error, str(error)).as_error()
             self.error = self.error or agreed
 
-    def take(self, message: Line | Snapshot) -> None:
+    def take(self, message: Line | PartitionSnapshot) -> None:
         """Append a line to the decision log, or take a snapshot, after which a checkpoint or evaluation may be due."""
         if isinstance(message, Notice):
             if message.text not in self._warnings:
@@ -104,7 +104,7 @@ class RunRecorder:
         self._state.decisions.append(text + "\n")
         self._file.append(f"{text}\n".encode())
 
-    def record_merge(self, part: int, updates: Sequence[Update]) -> None:
+    def record_merge(self, part: int, updates: Sequence[WorkerUpdate]) -> None:
         """Add the loss and accuracy of the worker updates that a server has just merged to the training log.
 
         Every partition of the parameters receives the same statistics, so they are counted only if `part` is 0.

@@ -10,11 +10,11 @@ from bisect import bisect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
-from hpcdist.train.asynchrony.decisions import Decider, Decision, UpdateId
+from hpcdist.train.asynchrony.decisions import Decider, ServerDecision, UpdateId
 from hpcdist.train.asynchrony.log import line_of, line_of_rank, line_of_steps
 from hpcdist.train.asynchrony.merge import Arrival
-from hpcdist.train.asynchrony.messages import Complete, Join, Leave, Line, Notice, Snapshot, Stop, Update
-from hpcdist.train.asynchrony.shard import Shard
+from hpcdist.train.asynchrony.messages import Complete, Join, Leave, Line, Notice, PartitionSnapshot, Stop, WorkerUpdate
+from hpcdist.train.asynchrony.shard import ServerShard
 
 Send = Callable[[int, Any], None]
 Pace = Callable[[int], tuple[float, float | None]]  # samples merged -> learning rate, momentum
@@ -30,10 +30,10 @@ class Recorder(Protocol):
     def complete(self) -> bool:
         """Whether no parameter snapshot is still outstanding, so that the server may exit without losing output."""
 
-    def take(self, message: Line | Snapshot) -> None:
+    def take(self, message: Line | PartitionSnapshot) -> None:
         """Store a line of the log from which training can be replayed, or a snapshot of a parameter partition."""
 
-    def record_merge(self, part: int, updates: Sequence[Update]) -> None:
+    def record_merge(self, part: int, updates: Sequence[WorkerUpdate]) -> None:
         """Record the training statistics of the updates that were just merged into partition `part`."""
 
 
@@ -57,7 +57,7 @@ class Server:
 
     def __init__(
         self,
-        shards: Iterable[tuple[Shard, Decider]],
+        shards: Iterable[tuple[ServerShard, Decider]],
         workers: Mapping[int, int],
         others: Iterable[int],
         spares: Iterable[int],
@@ -69,7 +69,7 @@ class Server:
         self.shards = {shard.number: (shard, decider) for shard, decider in shards}
         self._ranks, self._others, self._spares = {**workers}, {*others}, [*spares]
         self._send, self._recorder, self._pace, self._marks = send, recorder, pace, marks
-        self._waiting: dict[int, dict[UpdateId, Update]] = {number: {} for number in self.shards}
+        self._waiting: dict[int, dict[UpdateId, WorkerUpdate]] = {number: {} for number in self.shards}
         self._next = max(workers, default=-1) + 1  # number of the next replacement worker
         self._worker_ranks = frozenset(others)  # all non-server ranks at the start
         self._lost: set[int] = set()
@@ -94,21 +94,21 @@ class Server:
         """
         return self._cut_off or (self.complete and not self._others and self._recorder.complete)
 
-    def _is_complete(self, shard: Shard) -> bool:
+    def _is_complete(self, shard: ServerShard) -> bool:
         return shard.seen >= self._marks[-1] or shard.number in self._stopped
 
     def hear(self, source: int, message: Any, now: float) -> None:
         """Handle a message from rank `source`, received at time `now` in seconds."""
         if isinstance(message, Leave):
             self._others.discard(source)
-        elif isinstance(message, Line | Snapshot):
+        elif isinstance(message, Line | PartitionSnapshot):
             self._recorder.take(message)
         elif isinstance(message, Stop):
             self.stop()
-        elif isinstance(message, Update):
+        elif isinstance(message, WorkerUpdate):
             self._take(source, message, now)
 
-    def _take(self, rank: int, update: Update, now: float) -> None:
+    def _take(self, rank: int, update: WorkerUpdate, now: float) -> None:
         shard, decider = self.shards[update.part]
         if rank not in self._lost:
             self._ranks[update.worker] = rank
@@ -125,7 +125,7 @@ class Server:
         about = update.samples, update.steps, update.version, update.client_size
         decider.arrive(Arrival(update.worker, update.number, *about), now)
 
-    def _count(self, shard: Shard, nbytes: int) -> None:
+    def _count(self, shard: ServerShard, nbytes: int) -> None:
         self.vector_nbytes += nbytes
         self.uncompressed_nbytes += shard.values.nbytes
 
@@ -177,14 +177,14 @@ class Server:
         """Stop training this server's parameter partitions early. The next `act` call saves their final snapshots."""
         self._stopped |= {*self.shards}
 
-    def _end(self, shard: Shard) -> None:
+    def _end(self, shard: ServerShard) -> None:
         """Record a partition's final snapshot and notify all worker and spare ranks that it is complete."""
         self._announced.add(shard.number)
         self._recorder.take(shard.snapshot(last=True))
         for rank in sorted(self._others):
             self._send(rank, Complete(shard.number))
 
-    def _carry_out(self, shard: Shard, decision: Decision) -> None:
+    def _carry_out(self, shard: ServerShard, decision: ServerDecision) -> None:
         waiting, before = self._waiting[shard.number], shard.seen
         if decision.merged:
             updates = {worker: (waiting[worker, number], by) for (worker, number), by in decision.merged.items()}

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from hpcdist.train.asynchrony.fragment import Fragment, StepStats
 from hpcdist.train.asynchrony.log import DecisionLog
-from hpcdist.train.asynchrony.messages import Answer, AppliedVersion, Buffers, Complete, Update
+from hpcdist.train.asynchrony.messages import Answer, AppliedVersion, Buffers, Complete, WorkerUpdate
 from hpcdist.train.asynchrony.presets import GRADIENTS, Rules
 from hpcdist.train.asynchrony.server import Send
 from hpcdist.train.asynchrony.wire import Floats, Wire, WireCodec
@@ -50,14 +50,14 @@ class Staging:
         """Compute with the learner's `parameters`, which replies have changed."""
 
     def changed_buffers(self) -> Buffers:
-        """Return `Update.buffers`."""
+        """Return `WorkerUpdate.buffers`."""
         return {}
 
     def take_buffers(self, buffers: Buffers) -> None:
         """Continue from `Answer.buffers`."""
 
     def client_size(self, step: int) -> int:
-        """Return `Update.client_size` for a local step."""
+        """Return `WorkerUpdate.client_size` for a local step."""
         return 0
 
 
@@ -102,7 +102,7 @@ class Worker:
         ]
         self._took: dict[int, list[AppliedVersion]] = {server: [] for _, server in parts}  # not yet reported, by server
         for each in self._parts:
-            send(each.server, Update(number, 0, each.number))
+            send(each.server, WorkerUpdate(number, 0, each.number))
 
     @property
     def done(self) -> bool:

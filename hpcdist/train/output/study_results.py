@@ -68,7 +68,7 @@ class Turn:
 
 
 @dataclass
-class Point:
+class StudyPoint:
     """An algorithm on some ranks.
 
     Attributes:
@@ -120,7 +120,7 @@ class StudyResults:
     batch: int
     settings: str
     title: str = ""
-    points: list[Point] = field(default_factory=list)
+    points: list[StudyPoint] = field(default_factory=list)
     header: dict[str, Any] = field(default_factory=dict)
     limits: list[str] = field(default_factory=list)
 
@@ -142,7 +142,7 @@ class StudyResults:
         return printable_lines(*notes)
 
     @property
-    def _measured(self) -> list[Point]:
+    def _measured(self) -> list[StudyPoint]:
         """The points with times. An algorithm that ran nowhere else does not share those of one rank."""
         absent = {point.algorithm for point in self.points if point.skipped}
         absent -= {point.algorithm for point in self.points if point.turns and point.ranks > 1}
@@ -154,17 +154,17 @@ class StudyResults:
         """Whether anything has been measured on several ranks."""
         return any(point.ranks > 1 for point in self._measured)
 
-    def _rankings(self, ranks: int) -> dict[str, list[Point]]:
+    def _rankings(self, ranks: int) -> dict[str, list[StudyPoint]]:
         """Return the rivals of each kind on `ranks` ranks, the fastest first."""
         points = [point for point in self._measured if point.ranks == ranks]
         return kinds.by_kind(sorted(points, key=lambda point: point.spread.median))
 
-    def _rivals(self, point: Point) -> list[Point]:
+    def _rivals(self, point: StudyPoint) -> list[StudyPoint]:
         """Return the ranking that judges `point`. For a library, that is the first."""
         return next(ranking for ranking in self._rankings(point.ranks).values() if point in ranking)
 
     @staticmethod
-    def _verdicts(ranking: list[Point]) -> dict[str, str]:
+    def _verdicts(ranking: list[StudyPoint]) -> dict[str, str]:
         """Return the verdict on each algorithm of a `ranking`."""
         names = [point.algorithm for point in ranking]
         if len(ranking) < 2 or ranking[0].ranks == 1 or len(ranking[0].turns) < LEAST_SAMPLES:
@@ -175,7 +175,7 @@ class StudyResults:
         """Return the table's rows for `ranks` ranks by algorithm, in the user's order."""
         return {point.algorithm: self._row(point) for point in self._measured if point.ranks == ranks}
 
-    def _row(self, point: Point) -> dict[str, Any]:
+    def _row(self, point: StudyPoint) -> dict[str, Any]:
         rivals = self._rivals(point)
         step = point.spread
         steps = [seconds for turn in point.turns for seconds in turn.seconds]
@@ -228,7 +228,7 @@ class StudyResults:
             return f"{plural(ranks, 'rank')}: {next(iter(outcomes.values()))}"
         return f"{ranks} ranks: {'; '.join(f'{kinds.WHERE[kind]}, {text}' for kind, text in outcomes.items())}"
 
-    def _outcome(self, ranking: list[Point]) -> str:
+    def _outcome(self, ranking: list[StudyPoint]) -> str:
         if not ranking or len(ranking[0].turns) < LEAST_SAMPLES:
             return "no result"
         step = f"{digits(1e3 * ranking[0].spread.median)} ms per step"

@@ -37,7 +37,7 @@ from hpcdist.train.pytorch.targets import (
     require_classes,
     require_probabilities,
 )
-from hpcdist.train.pytorch.torch_inputs import Call
+from hpcdist.train.pytorch.torch_inputs import TensorBatch
 from hpcdist.util.user_code import load_seeded, names_code
 
 CLASS_LOSSES = (functional.cross_entropy, functional.nll_loss)
@@ -161,7 +161,7 @@ def _widened(output: Tensor) -> Tensor:
     return output.to(torch.promote_types(output.dtype, torch.float32))
 
 
-def _target(call: Call) -> Tensor:
+def _target(call: TensorBatch) -> Tensor:
     if isinstance(call.target, Mapping | tuple | list):
         raise TargetError(f"the target is a {type(call.target).__name__} and not one tensor; {OWN_LOSS}")
     if not isinstance(call.target, Tensor):
@@ -176,11 +176,11 @@ def _classified(logits: Tensor, y: Tensor, on_host: np.ndarray | None = None, cl
     return Result(functional.cross_entropy(logits, y), _class_denominator(y, logits, {}), *_correct(logits, y))
 
 
-def _cross_entropy(result: Any, call: Call, class_axis: int = -1) -> Result:
+def _cross_entropy(result: Any, call: TensorBatch, class_axis: int = -1) -> Result:
     return _classified(_widened(output_of(result)), _target(call), call.host_target, class_axis)
 
 
-def _next_token(result: Any, call: Call) -> Result:
+def _next_token(result: Any, call: TensorBatch) -> Result:
     fields = call.fields
     tokens = fields[LABELS if LABELS in fields else TOKENS] if fields else call.args[0]
     if MASK in fields:
@@ -188,7 +188,7 @@ def _next_token(result: Any, call: Call) -> Result:
     return _classified(_widened(output_of(result)), functional.pad(tokens[:, 1:].long(), (0, 1), value=IGNORED))
 
 
-def _mean_squared_error(result: Any, call: Call) -> Result:
+def _mean_squared_error(result: Any, call: TensorBatch) -> Result:
     output = _widened(output_of(result))
     y = elementwise(output, _target(call))
     if output.is_complex():  # the squared magnitude has two real terms
@@ -196,7 +196,7 @@ def _mean_squared_error(result: Any, call: Call) -> Result:
     return Result(functional.mse_loss(output, y), y.numel())
 
 
-def _binary_cross_entropy(result: Any, call: Call) -> Result:
+def _binary_cross_entropy(result: Any, call: TensorBatch) -> Result:
     logits = _widened(output_of(result))
     y = elementwise(logits, _target(call))
     if y.is_cpu:
@@ -210,7 +210,7 @@ def _binary_cross_entropy(result: Any, call: Call) -> Result:
     return Result((losses * is_counted).sum() / count, count, _number(correct.sum()), count)
 
 
-def _automatic(result: Any, call: Call) -> str:
+def _automatic(result: Any, call: TensorBatch) -> str:
     """Return the name of the built-in loss that suits the targets of a batch."""
     if call.target is not None:
         target = _target(call)
@@ -240,7 +240,7 @@ def _argmax(logits: Tensor, axis: int) -> Tensor:
     return logits.argmax(axis)
 
 
-def _returned_loss(result: Any, call: Call) -> Tensor | None:
+def _returned_loss(result: Any, call: TensorBatch) -> Tensor | None:
     """Return the loss in a module's result. A scalar next to the output counts only if the module saw any targets."""
     if isinstance(result, Mapping) and isinstance(result.get("loss"), Tensor):
         return result["loss"].mean()
@@ -248,7 +248,7 @@ def _returned_loss(result: Any, call: Call) -> Tensor | None:
     return scalars[0] if len(scalars) == 1 and call.gives_target else None
 
 
-BUILT_IN: dict[str, Callable[[Any, Call], Result]] = {
+BUILT_IN: dict[str, Callable[[Any, TensorBatch], Result]] = {
     "cross_entropy": _cross_entropy,
     BINARY: _binary_cross_entropy,
     "mse": _mean_squared_error,
@@ -281,7 +281,7 @@ class Criterion:
         if isinstance(self.function, nn.Module):
             self.function.to(device)
 
-    def run(self, module: Callable[..., Any], call: Call) -> tuple[Result, Any]:
+    def run(self, module: Callable[..., Any], call: TensorBatch) -> tuple[Result, Any]:
         """Call the module on a batch, and return its loss and the module's result."""
         if self.name != "auto":
             result = module(*call.args, **call.kwargs)
@@ -297,7 +297,7 @@ class Criterion:
         correct = _correct(predictions_in(result), call.target) if is_per_sample else ()
         return Result(mean, self._weight(mean, denominators, call.samples), *correct), result
 
-    def __call__(self, result: Any, call: Call) -> Result:
+    def __call__(self, result: Any, call: TensorBatch) -> Result:
         """Return the loss of the `result` that the module gave for a batch."""
         if self.function is None:
             self.chosen = _automatic(result, call) if self.name == "auto" else self.name

@@ -42,7 +42,7 @@ class Conversion(Enum):
         return values.to(real if self is Conversion.REAL else torch.int64)
 
 
-class Call(NamedTuple):
+class TensorBatch(NamedTuple):
     """A batch as PyTorch tensors.
 
     Attributes:
@@ -85,7 +85,7 @@ def parameters_of(forward: Any) -> list[Parameter]:
 
 
 class Feeder:
-    """Builds the `Call` of each batch. The entries of a dict go to the parameters of `forward` with their names.
+    """Builds the `TensorBatch` of each batch. The entries of a dict go to the parameters of `forward` with their names.
 
     Args:
         module: The module to call.
@@ -120,7 +120,7 @@ class Feeder:
         self._takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters)
         self.left_out: set[str] = set()
 
-    def __call__(self, x: Any, y: np.ndarray | None = None) -> Call:
+    def __call__(self, x: Any, y: np.ndarray | None = None) -> TensorBatch:
         """Return the call for the batch (x, y). The module gets copies of arrays, which it may change."""
         if self._uploader:
             inputs, target = self._uploader.take(self.upload(x, y))
@@ -129,7 +129,7 @@ class Feeder:
         if isinstance(inputs, Mapping):
             return self._by_name(len(x), dict(inputs), target)._replace(host_target=y)
         args, target = self._converted(self._inputs, inputs), self._converted(self._targets, target)
-        return Call(len(x), args, {}, target, {}, target is None, y)
+        return TensorBatch(len(x), args, {}, target, {}, target is None, y)
 
     def upload(self, x: Any, y: np.ndarray | None) -> GpuBatch:
         """Start copying the batch (x, y) to the GPU, unless x is already a result of this. Any thread may call it."""
@@ -144,7 +144,7 @@ class Feeder:
             return values
         return tree_map_only(Tensor, lambda each: conversion.apply(each, self._real), values)
 
-    def _by_name(self, samples: int, fields: dict[str, Any], target: Any) -> Call:
+    def _by_name(self, samples: int, fields: dict[str, Any], target: Any) -> TensorBatch:
         keys = (*LABEL_KEYS, *(key for key in OTHER_TARGET_KEYS if not self._takes(key)))
         key = next((each for each in keys if each in fields), None)
         has_own_target = target is not None
@@ -158,7 +158,7 @@ class Feeder:
         lacks_input = self._required and self._required[0] not in (*kwargs, *LABEL_KEYS)
         if lacks_input and (self._passes_dict or len(others) != 1):
             whole = fields | {key: labels} if key else fields
-            return Call(samples, (whole,), {}, labels if target is None else target, whole, not has_own_target)
+            return TensorBatch(samples, (whole,), {}, labels if target is None else target, whole, not has_own_target)
         if lacks_input:
             args = (fields[others.pop()],)  # such as "image" for an nn.Sequential
         self.left_out.update(others)
@@ -168,7 +168,7 @@ class Feeder:
         if key:
             fields[LABELS] = labels
         gives_target = name in kwargs or (labels is None and not has_own_target)
-        return Call(samples, args, kwargs, labels if target is None else target, fields, gives_target)
+        return TensorBatch(samples, args, kwargs, labels if target is None else target, fields, gives_target)
 
     def _takes(self, name: str) -> bool:
         return self._takes_any or name in self._named

@@ -33,7 +33,7 @@ from hpcdist.models.layers import Arrays, Intermediates, Layer, NameCallback, Sa
 from hpcdist.models.model import Model, Tally, ignore_name
 from hpcdist.optim.layers import FIRST_AXIS, views
 from hpcdist.train.pytorch.losses import Criterion, Number, Result, output_of, predictions_in
-from hpcdist.train.pytorch.torch_inputs import Call
+from hpcdist.train.pytorch.torch_inputs import TensorBatch
 from hpcdist.train.pytorch.torch_parameters import ParameterCheck, memory_format_of
 from hpcdist.train.pytorch.torch_trial import Findings, parts_of, uncompiled
 from hpcdist.util.recorder import HANDING_OVER, RECORDER
@@ -76,7 +76,7 @@ class TorchLayer(Layer):
         self._addresses: list[int] = []  # of those arrays
 
     def accept(self, x: np.ndarray, dtype: np.dtype) -> Any:
-        """Return the only input of the module as an array, or within a `Call` if it is to get no gradient."""
+        """Return the only input of the module as an array, or within a `TensorBatch` if it is to get no gradient."""
         if not len(x):
             return NO_SAMPLES
         call = self._model.feeder(x)
@@ -131,13 +131,13 @@ class TorchLayer(Layer):
         from hpcdist.adapters.torch_stage import StagePass, is_tensor_tuple  # only a pipeline needs that module
 
         def run(inputs: Any) -> Any:
-            result = self.module(x.args[0] if isinstance(x, Call) else inputs)
+            result = self.module(x.args[0] if isinstance(x, TensorBatch) else inputs)
             return result if is_tensor_tuple(result) else output_of(result)
 
         if _is_empty(x):
             return x, None
         with self.bound(weights):
-            passed = StagePass(run, () if isinstance(x, Call) else x)
+            passed = StagePass(run, () if isinstance(x, TensorBatch) else x)
         return passed.output(), passed
 
     def by_input(
@@ -373,7 +373,7 @@ class TorchModel(Model):
     def _run(
         self,
         weights: Arrays,
-        call: Call,
+        call: TensorBatch,
         dtype: torch.dtype = torch.float32,
         gated: AbstractContextManager[None] = UNGATED,
     ) -> tuple[Result, Any]:
@@ -472,7 +472,9 @@ class TorchModel(Model):
             hand_over(name)
         return _tally(result) if result else Tally()
 
-    def _training_pass(self, parameters: np.ndarray, call: Call, gradient: np.ndarray, need: NameCallback) -> Result:
+    def _training_pass(
+        self, parameters: np.ndarray, call: TensorBatch, gradient: np.ndarray, need: NameCallback
+    ) -> Result:
         """Run a forward pass, and call `need` for each weight as late as is safe."""
         dtype = self.tensor_of(gradient[:1]).dtype
         if self._gate and self._gate.begin_pass() and need is not ignore_name:

@@ -17,7 +17,7 @@ from hpcdist.checkpoint import Fence
 from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train.output.record import RECORD, RESULT
 from hpcdist.train.output.results import DECISIONS, FIGURE, LOG, SETTINGS, STOPPED, SUMMARY
-from hpcdist.train.resuming.situation import Situation, Start, StoredRun
+from hpcdist.train.resuming.situation import LaunchSituation, Start, StoredRun
 from hpcdist.train.settings.config import BEST, CHECKPOINTS, PREVIOUS, TENSORBOARD
 from hpcdist.util.atomic_files import fsync
 from hpcdist.util.storage import exists, is_file, matching, patiently, resolved
@@ -27,7 +27,7 @@ MOVED = (BEST, TENSORBOARD, DECISIONS, "profile.json", "profile.png", FIGURE, ST
 COPIED = (SETTINGS, RECORD)
 
 
-def apply(situation: Situation, start: Start, fence: Fence | None) -> Start:
+def apply(situation: LaunchSituation, start: Start, fence: Fence | None) -> Start:
     """Move aside what is in the way of `start`, and return it with notes on that. Without `fence`, only describe it."""
     notes = []
     if fence:

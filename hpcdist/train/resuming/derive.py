@@ -8,7 +8,7 @@ from typing import Any
 
 from hpcdist.checkpoint.layout import PROVENANCE
 from hpcdist.train.output import log
-from hpcdist.train.output.record import LaunchEntry, Result, RunRecord, Status, read_object
+from hpcdist.train.output.record import FinalResult, LaunchEntry, RunRecord, Status, read_object
 from hpcdist.train.output.results import LOG, STOPPED, SUMMARY
 from hpcdist.train.resuming.identity import Saved, is_at, is_final
 from hpcdist.util.storage import is_file
@@ -32,13 +32,13 @@ def derive_record(out: Path, checkpoint: Saved | None) -> RunRecord:
     if summary:
         step = summary["steps"]
         scores = summary["test_loss"], summary.get("test_accuracy"), summary.get("test_metric")
-        result = Result(trained_by, step, code, *scores)
+        result = FinalResult(trained_by, step, code, *scores)
     else:  # a job script may have deleted the summary
         rows = logged_rows(out)
         step = rows[-1].step if rows else 0
         for row in rows:
             if checkpoint and row.test_loss is not None and is_final(checkpoint) and is_at(checkpoint, row.step):
-                result = Result(trained_by, row.step, code, *row.scores["test"])
+                result = FinalResult(trained_by, row.step, code, *row.scores["test"])
 
     outcome: Status = "killed"
     if is_file(out / SUMMARY) or (result and result.steps == step):

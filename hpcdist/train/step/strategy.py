@@ -14,7 +14,7 @@ from hpcdist.data.prefetch import Prefetcher
 from hpcdist.device.kinds import Device
 from hpcdist.models.layers import Arrays, NameCallback
 from hpcdist.models.model import Model, Tally, ignore_name
-from hpcdist.optim.layers import Layer, layers_of, views
+from hpcdist.optim.layers import LayerRange, layers_of, views
 from hpcdist.sgd.buffers import allocate_buffers, table_selects_messages, uses_shared_memory
 from hpcdist.sgd.partition import Group, Partition, bucket_bytes_for
 from hpcdist.sgd.reduction.buckets import buckets_of
@@ -98,7 +98,11 @@ class DataParallel:
         return MicroBatches(loader, self.place, self.config.parts, self.model.least_batch, self.comm.rank)
 
     def allocate(
-        self, device: Device, execution: Execution, layers: Sequence[Layer], wanted: Sequence[tuple[int, DTypeLike]]
+        self,
+        device: Device,
+        execution: Execution,
+        layers: Sequence[LayerRange],
+        wanted: Sequence[tuple[int, DTypeLike]],
     ) -> tuple[list[Any], str]:
         """Return the all-reduce buffers, the gradient's first, and any note about shared memory. Collective."""
         config = self.config
@@ -112,7 +116,7 @@ class DataParallel:
             shared = not table_selects_messages(self.comm, buckets, dtype, config.selection)
         return allocate_buffers(self.comm, device, wanted, shared, required=is_shared(config.algorithm))
 
-    def partition(self, layers: Sequence[Layer], itemsize: int) -> Partition:
+    def partition(self, layers: Sequence[LayerRange], itemsize: int) -> Partition:
         """Return this rank's share of the model, given the layout of its buffers and their item size. Collective."""
         config = self.config
         nbytes = bucket_bytes_for(config.algorithm, config.bucket_bytes, self.model.size * itemsize)
@@ -120,7 +124,7 @@ class DataParallel:
         whole_model = None if self.holds_all else layers_of(self.model.shapes)
         return Partition(self.comm, layers, groups, whole_model)
 
-    def groups(self, layers: Sequence[Layer], itemsize: float, nbytes: int) -> list[Group]:
+    def groups(self, layers: Sequence[LayerRange], itemsize: float, nbytes: int) -> list[Group]:
         """Return this rank's buckets of `nbytes`, last layers first, given the bytes sent per element. Collective."""
         return [Group(self.comm, bucket) for bucket in buckets_of(layers, itemsize, nbytes)]
 

@@ -17,7 +17,7 @@ from hpcdist.collectives.run.host.arguments import (
     MISMATCH,
     PENDING,
     Elements,
-    Layout,
+    EngineLayout,
     Neighbor,
     RunArguments,
     TypedProgram,
@@ -284,7 +284,7 @@ def run_reference(job):
         for rank, (run, node) in enumerate(zip(call.runs, job.nodes, strict=True)):
             neighbors = tuple(Neighbor(address_of(banks[other]), *arrays[other]) for other in node.ranks)
             own = address_of(turns[rank]), False, *map(address_of, checks[rank, :2]), checks.shape[2]
-            engine = ReferenceEngine(comms[rank], 0, comms[rank], Layout(neighbors, node.me, bank_nbytes, *own))
+            engine = ReferenceEngine(comms[rank], 0, comms[rank], EngineLayout(neighbors, node.me, bank_nbytes, *own))
             engine.scratch, starts = scratches[rank], [*map(address_of, run.starts)] or (0, 0)
             engine.bind(run.program, RunArguments(*arrays[rank], *starts, run.count, run.largest, run.key))
             engine.begin()

@@ -15,7 +15,7 @@ from torch.nn import functional
 from hpcdist.errors import AgreedError
 from hpcdist.train.pytorch.losses import Criterion
 from hpcdist.train.pytorch.targets import TargetError
-from hpcdist.train.pytorch.torch_inputs import Call
+from hpcdist.train.pytorch.torch_inputs import TensorBatch
 from hpcdist.train.pytorch.torch_parameters import MemoryTies
 
 __all__ = ["cache", "shared"]  # fixtures
@@ -299,7 +299,7 @@ def test_masks_point_to_the_binary_loss(run):
 
 
 def loss_of(name, output, target):
-    return Criterion(name, torch.device("cpu"))(output, Call(len(target), (), {}, target, {}, False))
+    return Criterion(name, torch.device("cpu"))(output, TensorBatch(len(target), (), {}, target, {}, False))
 
 
 @pytest.mark.parametrize("name", ["auto", "mse", "binary_cross_entropy"])
@@ -328,7 +328,7 @@ def test_a_batch_as_long_as_the_number_of_classes_keeps_the_class_axis():
     logits, labels = torch.randn(5, 3, 3), torch.randint(3, (5, 3))
     criterion = Criterion("auto", torch.device("cpu"))
     criterion.class_axis = 1
-    result = criterion(logits, Call(5, (), {}, labels, {}, False))
+    result = criterion(logits, TensorBatch(5, (), {}, labels, {}, False))
     assert result.mean == pytest.approx(functional.cross_entropy(logits, labels))
 
 
@@ -348,14 +348,14 @@ def test_a_mean_over_a_varying_selection_is_reported(function, warns):
     criterion.function = function
     criterion.end_trial()
     for mask in (torch.ones(2, 3) > 0, torch.eye(3) > 0):
-        criterion(torch.ones(mask.shape), Call(len(mask), (), {}, mask, {}, False))
+        criterion(torch.ones(mask.shape), TensorBatch(len(mask), (), {}, mask, {}, False))
     assert len(criterion.warnings) == warns
 
 
 def test_a_zero_in_place_of_the_usual_loss_has_no_weight():
     criterion = Criterion("auto", torch.device("cpu"))
     criterion.function = lambda output, y: functional.mse_loss(output, y) if y.any() else output.sum() * 0
-    calls = (Call(2, (), {}, y, {}, False) for y in (torch.ones(2, 3), torch.zeros(2, 3)))
+    calls = (TensorBatch(2, (), {}, y, {}, False) for y in (torch.ones(2, 3), torch.zeros(2, 3)))
     assert [criterion(torch.ones(2, 3), call).weight for call in calls] == [6, 0]
 
 

@@ -33,7 +33,7 @@ from hpcdist.checkpoint import (
     writer,
 )
 from hpcdist.checkpoint.fence import OWNER
-from hpcdist.checkpoint.layout import DIGESTS, MANIFEST, STATE, Manifest, Piece, canonical, digest, rows_file
+from hpcdist.checkpoint.layout import DIGESTS, MANIFEST, STATE, Manifest, StoredPiece, canonical, digest, rows_file
 from hpcdist.checkpoint.partner.memory import reserve
 from hpcdist.checkpoint.pending import PendingSave
 from hpcdist.checkpoint.shards import Shard
@@ -302,7 +302,7 @@ def test_draft_that_has_vanished_does_not_stop_the_removal_of_others(tmp_path, c
 @pytest.mark.parametrize("content", [bytes(WEIGHTS.nbytes), WEIGHTS.tobytes()[:-1]], ids=["a hole", "cut short"])
 def test_write_that_was_silently_lost_is_found_by_reading_back(tmp_path, content):
     (tmp_path / STATE).write_bytes(content)
-    piece = Piece(file=STATE, start=0, stop=len(WEIGHTS), at=0, digest=digest(WEIGHTS))
+    piece = StoredPiece(file=STATE, start=0, stop=len(WEIGHTS), at=0, digest=digest(WEIGHTS))
     with pytest.raises(OSError, match="x does not read back as it was written"):
         part.read_back(tmp_path / STATE, 0, "x", [piece], WEIGHTS)
 

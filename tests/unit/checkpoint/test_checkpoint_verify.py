@@ -132,7 +132,7 @@ def test_verify_detects_an_index_that_maps_the_wrong_rows(tmp_path: Path) -> Non
     path = save(tmp_path, writers=3, values=values)
     entries = read_manifest(path).arrays
     x = entries["x"]
-    moved = [layout.Piece(p.file, p.at + 1, p.start, p.stop, p.digest) for p in x.pieces]
+    moved = [layout.StoredPiece(p.file, p.at + 1, p.start, p.stop, p.digest) for p in x.pieces]
     replace_index(path, {**entries, "x": layout.ArrayEntry(x.shape, x.dtype, tuple(moved))})
     text = failed("verify", path)
     assert "state.h5 disagrees with shard-0000-of-0003.h5 on rows 0 to 49 of x" in text

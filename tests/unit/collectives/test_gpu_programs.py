@@ -15,7 +15,7 @@ from hpcdist.collectives.choose.decision import chosen_schedule
 from hpcdist.collectives.run.gpu import plans as device_plans
 from hpcdist.collectives.run.plan_executor import SetUp
 from hpcdist.device import paths
-from hpcdist.schedule.program import Memory, OpKind
+from hpcdist.schedule.program import AddressSpace, OpKind
 from hpcdist.tools.verify.interleavings import run_interleaved
 
 CALLS = ["allreduce", "reduce_scatter", "allgather"]
@@ -83,7 +83,7 @@ def test_any_placement_and_mix_of_paths_is_right_in_any_order(monkeypatch, seed)
     values = np.random.default_rng(seed).integers(1 << 30, size=(len(hosts), count))
     results = values.copy()
     memories = [
-        Memory(result, np.full(program.inbox + program.outbox, -1), np.full(program.device_inbox, -1))
+        AddressSpace(result, np.full(program.inbox + program.outbox, -1), np.full(program.device_inbox, -1))
         for result, program in zip(results, programs, strict=True)
     ]
     run_interleaved(programs, memories, random)

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from hpcdist.data import handover
-from hpcdist.data.workers import Worker
+from hpcdist.data.workers import DataWorker
 
 IMAGES = np.arange(8 * 3 * 64 * 64, dtype=np.float32).reshape(8, 3, 64, 64)
 
@@ -68,7 +68,7 @@ def test_a_default_timeout_of_sockets_leaves_the_pipe_blocking():
 
 def worker_of(read, become_worker=lambda *place: None):
     data = SimpleNamespace(read=read, skipped={}, become_worker=become_worker, name_samples=lambda *request: "sample 1")
-    worker = Worker(data)
+    worker = DataWorker(data)
     worker.submit("train", [1])
     return worker
 

@@ -20,7 +20,7 @@ from hpcdist.graph.graph import Form, Graph
 from hpcdist.graph.lower import lower
 from hpcdist.schedule.layout import Layout, Piece
 from hpcdist.transport import TransferError
-from hpcdist.transport.keyed import Key, KeyedReceive
+from hpcdist.transport.keyed import KeyedReceive, MessageKey
 
 STAGES = Path(__file__).parents[3] / "jobscripts" / "two_stages.py"
 
@@ -238,7 +238,7 @@ def test_counts_must_have_one_entry_per_row():
 
 def test_messages_of_an_earlier_epoch_are_dropped():
     def key(epoch, run=1):
-        return np.array(Key(epoch, run, 0, 0, 0, 0, 0), np.int64)
+        return np.array(MessageKey(epoch, run, 0, 0, 0, 0, 0), np.int64)
 
     def main(transport):
         if transport.rank == 0:

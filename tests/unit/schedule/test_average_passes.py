@@ -5,7 +5,7 @@ import pytest
 from hpcdist import algorithms
 from hpcdist.algorithms.custom import MAIN
 from hpcdist.schedule.algebra import pipelined
-from hpcdist.schedule.averages import Scaling
+from hpcdist.schedule.averages import FusedScaling
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import OpKind
@@ -29,6 +29,6 @@ def test_the_three_algorithms_have_the_instructions_of_their_sums(name, size, pi
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_shared_memory_needs_no_division_of_its_own(nodes):
     schedule = algorithms.allreduce("shared:ring", 3 * nodes, [rank // 3 for rank in range(3 * nodes)])
-    options = {"average": True, "reachable": reach(schedule, range(3)), "scaling": Scaling.IN_SUMS}
+    options = {"average": True, "reachable": reach(schedule, range(3)), "scaling": FusedScaling.IN_SUMS}
     program = lower(schedule, 1, ChunkMap.near_equal(schedule, 1000), 64, **options)
     assert OpKind.DIVIDE not in {operation.kind for operation in program.operations}

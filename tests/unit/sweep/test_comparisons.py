@@ -9,7 +9,7 @@ from sweep_records import record
 from hpcdist.sweep import merge, report
 from hpcdist.sweep.record import Report, short_names, write_json
 from hpcdist.sweep.shapes import as_options, shapes_of
-from hpcdist.train.output.study_results import Point, StudyResults, Turn
+from hpcdist.train.output.study_results import StudyPoint, StudyResults, Turn
 from hpcdist.util.sampling import Spread
 
 
@@ -76,7 +76,7 @@ def test_a_large_lead_within_the_spread_is_undecided():
 )
 def test_the_verdicts_of_a_training_study(tmp_path, seconds, verdicts, line):
     def point(ranks, number, times):
-        return Point(ranks, 1, str(number), [Turn([step], [0], []) for step in times])
+        return StudyPoint(ranks, 1, str(number), [Turn([step], [0], []) for step in times])
 
     points = [point(1, 0, [1, 1, 1]), *(point(2, number, times) for number, times in enumerate(seconds))]
     results = StudyResults(tmp_path, 10, "", points=points)

@@ -10,7 +10,7 @@ from sweep_records import record
 from hpcdist.sweep import figure, merge, report, scaling
 from hpcdist.sweep.reader import read_json
 from hpcdist.sweep.record import Report, write_csv, write_json
-from hpcdist.train.output.study_results import Point, StudyResults, Turn
+from hpcdist.train.output.study_results import StudyPoint, StudyResults, Turn
 from hpcdist.util import charts
 
 PLAIN = "explicit:a/mine.py:f"
@@ -36,7 +36,9 @@ def lines_of(axes, colour_of):
 
 def training(folder, times):
     points = [
-        Point(ranks, ranks, name, [Turn([seconds], [0], [])] * 3 if seconds else [], skipped="" if seconds else "no")
+        StudyPoint(
+            ranks, ranks, name, [Turn([seconds], [0], [])] * 3 if seconds else [], skipped="" if seconds else "no"
+        )
         for ranks, of_count in times.items()
         for name, seconds in of_count.items()
     ]

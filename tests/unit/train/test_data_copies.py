@@ -128,7 +128,7 @@ def test_a_launch_deletes_the_copy_of_a_killed_one_but_not_of_a_live_one():
     checkpoints = Path("run/checkpoints")
     live = copies.Copy(copies.new_path(checkpoints))
     live.prepare()
-    live.write(importing.Contents({"x": np.zeros(3)}, {}))
+    live.write(importing.FileContents({"x": np.zeros(3)}, {}))
     live.path.chmod(0o644)  # as earlier releases made it
     shutil.copy(live.path, copies.new_path(checkpoints))
     train()

@@ -20,7 +20,7 @@ from hpcdist import explicit
 from hpcdist.algorithms.custom import EXPLICIT, EXPLICIT_MAIN, check_explicit, is_explicit
 from hpcdist.algorithms.table import canonical_name
 from hpcdist.collectives.agree.signature import Signature
-from hpcdist.collectives.choose.choice import Source
+from hpcdist.collectives.choose.choice import ChoiceSource
 from hpcdist.collectives.choose.decision import Decision
 from hpcdist.collectives.run.explicit.thread import ExplicitThread, idle_thread
 from hpcdist.collectives.run.lifecycle import Bound
@@ -290,7 +290,7 @@ def decision_for(transport: MpiTransport, name: str, buffer: Any) -> Decision:
     )
     why_path = "explicit code sends its own messages"
     return Decision(
-        signature, transport.topology, 0, 0, why, path, why_path, False, source=Source.REQUEST, node_path=path
+        signature, transport.topology, 0, 0, why, path, why_path, False, source=ChoiceSource.REQUEST, node_path=path
     )
 
 

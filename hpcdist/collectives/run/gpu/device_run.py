@@ -11,7 +11,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcdist.collectives.run.bind import describe_operation
-from hpcdist.collectives.run.gpu.graph import BUFFER, INPUT, NOWHERE, DeviceGraph, Node, NodeKind, Place
+from hpcdist.collectives.run.gpu.graph import BUFFER, INPUT, NOWHERE, DeviceGraph, Node, NodeKind, RegionElement
 from hpcdist.collectives.run.gpu.peer_memory import READY, WRITTEN
 from hpcdist.collectives.run.lifecycle import Bound, Loan
 from hpcdist.collectives.run.operations import Call
@@ -74,11 +74,11 @@ class DeviceRun(Bound):
 
     def record_with(self, spans: CallSpans) -> None:
         """See `Bound`. On the path "peer", the announcement of a message stands for its data."""
-        from hpcdist.collectives.run.notes import Notes
+        from hpcdist.collectives.run.notes import ScheduleNotes
 
         super().record_with(spans)
         program = self.graph.program
-        notes = Notes(program.schedule, program.rank, spans.track.ranks)
+        notes = ScheduleNotes(program.schedule, program.rank, spans.track.ranks)
         for node in self.graph.nodes:
             operation = node.operation
             if not operation or operation.kind is OpKind.BARRIER or node.is_acknowledgement:
@@ -100,7 +100,7 @@ class DeviceRun(Bound):
         for token, span in imports:
             self._regions.append(PeerMemory(self._device, span.peer, self._view(span.place, span.length)).at(token))
 
-    def _view(self, place: Place, count: int, loan: Loan | None = None) -> DeviceArray:
+    def _view(self, place: RegionElement, count: int, loan: Loan | None = None) -> DeviceArray:
         """Return `count` elements at a place: in the arrays of `loan`, if it has that region."""
         region, start = place
         array = self._regions[region]

@@ -32,7 +32,7 @@ class NodeKind(IntEnum):
     EVENT = 4  # only records its event
 
 
-class Place(NamedTuple):
+class RegionElement(NamedTuple):
     """An element of a region."""
 
     region: int
@@ -43,7 +43,7 @@ class Span(NamedTuple):
     """A range of this rank's memory that `peer` maps, or that has the size of a range of `peer` which it maps."""
 
     peer: int
-    place: Place
+    place: RegionElement
     length: int
 
 
@@ -73,7 +73,7 @@ class Node:
     kind: NodeKind
     operation: Operation | None
     priority: tuple[int, ...]
-    places: tuple[Place, ...] = ()
+    places: tuple[RegionElement, ...] = ()
     count: int = 0
     first: int = NOWHERE
     target_count: int = 1
@@ -151,7 +151,7 @@ class DeviceGraph:
         self._ends: dict[int, list[Node]] = {}
 
         if copies_input:
-            places = Place(BUFFER, 0), Place(INPUT, 0)
+            places = RegionElement(BUFFER, 0), RegionElement(INPUT, 0)
             self._add(Node(NodeKind.COPY, None, (-1,), places, program.chunk_map.count, stream="compute"), self.nodes)
         input_ready = self.nodes[-1]
         self._add_work()
@@ -182,19 +182,19 @@ class DeviceGraph:
 
     # --- memory ---
 
-    def _place(self, location: Location) -> Place:
+    def _place(self, location: Location) -> RegionElement:
         region = bisect_right(self._bounds, location.start) - 1
         start = location.start - self._bounds[region]
-        return Place(region if location.rank == HERE else self._imported[location.rank] + region, start)
+        return RegionElement(region if location.rank == HERE else self._imported[location.rank] + region, start)
 
-    def _import(self, span: Span) -> Place:
+    def _import(self, span: Span) -> RegionElement:
         self.imports.append(span)
-        return Place(FIRST_IMPORT + len(self.imports) - 1, 0)
+        return RegionElement(FIRST_IMPORT + len(self.imports) - 1, 0)
 
     def _share_arrays(self, peer: int) -> int:
         """Exchange the whole buffer, and any input, with `peer`. Return the region of the peer's buffer."""
         regions = (BUFFER, INPUT) if self.program.reads_input else (BUFFER,)
-        spans = [Span(peer, Place(region, 0), self.program.chunk_map.count) for region in regions]
+        spans = [Span(peer, RegionElement(region, 0), self.program.chunk_map.count) for region in regions]
         self.exports += spans
         places = [self._import(span) for span in spans]
         return places[0].region

@@ -26,7 +26,7 @@ from hpcdist.collectives.run.plan_executor import PlanExecutor, SetUp
 from hpcdist.device import Accelerator, accelerator_of
 from hpcdist.device.paths import HOST, PEER_SUM, STAGED
 from hpcdist.kernels.reduce import HOST_DTYPES
-from hpcdist.schedule.averages import Scaling
+from hpcdist.schedule.averages import FusedScaling
 from hpcdist.schedule.chunk_map import ChunkMap
 from hpcdist.schedule.lower import lower
 from hpcdist.schedule.program import Program
@@ -91,7 +91,7 @@ class LoweredPlans(PlanExecutor):
         """Return whether one kernel scales, adds and divides all terms of an element."""
         is_one_node = 1 < len(self._reach.ranks) == self.transport.size
         is_one_pass = self._reach.at_once and self._reach.adds_inputs and not self._reach.boxed
-        return is_one_node and is_one_pass and self._scaling() is Scaling.IN_SUMS
+        return is_one_node and is_one_pass and self._scaling() is FusedScaling.IN_SUMS
 
     @cached_property
     def _reach(self) -> Reach:
@@ -149,10 +149,10 @@ class LoweredPlans(PlanExecutor):
             scaling=self._scaling(),
         )
 
-    def _scaling(self) -> Scaling:
+    def _scaling(self) -> FusedScaling:
         if self.decision.signature.codec:
-            return Scaling.SEPARATE
-        return Scaling.IN_SUMS if self._is_shared else Scaling.AT_RECEIVERS
+            return FusedScaling.SEPARATE
+        return FusedScaling.IN_SUMS if self._is_shared else FusedScaling.AT_RECEIVERS
 
     def _chunk_map(self) -> ChunkMap:
         """Return the offsets of the chunks, in elements of the accumulator's dtype."""

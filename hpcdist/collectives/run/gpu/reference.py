@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from hpcdist.collectives.run.gpu.device_run import DeviceRun
-from hpcdist.collectives.run.gpu.graph import BUFFER, NOWHERE, Node, NodeKind, Place
+from hpcdist.collectives.run.gpu.graph import BUFFER, NOWHERE, Node, NodeKind, RegionElement
 from hpcdist.collectives.run.lifecycle import Loan
 from hpcdist.collectives.run.stream_order import device_work
 from hpcdist.device.accelerator import Event
-from hpcdist.transport import Request
+from hpcdist.transport import PersistentRequest
 from hpcdist.transport.mpi import progress_mpi
 from hpcdist.util.recorder import RECORDER
 
@@ -37,7 +37,7 @@ class PythonRun(DeviceRun):
         for node in self.graph.nodes:
             count = node.count
             if loan and node.first != NOWHERE:
-                count = self._view(Place(BUFFER, node.first), count, loan).size
+                count = self._view(RegionElement(BUFFER, node.first), count, loan).size
             arrays = [self._view(place, count, loan) for place in node.places] if count else [EMPTY]
             if node.note and (count or node.announced):
                 self._recorded_nbytes[node] = (count + node.announced) * self._dtype.itemsize
@@ -51,7 +51,7 @@ class PythonRun(DeviceRun):
     def _unbind(self) -> None:
         while self.requests:
             self.requests.pop().free()
-        self._messages: dict[Node, Request] = {}
+        self._messages: dict[Node, PersistentRequest] = {}
         self._recorded_nbytes: dict[Node, int] = {}
         self._work: dict[Node, Callable[[], object]] = {}
 

@@ -127,7 +127,7 @@ class Entry(NamedTuple):
         has_out: Whether the argument `out` is not None.
         program: The program.
         shared_type: Arrays whose base has this type are refused. It may be None.
-        buffer_holds: With the next three, the fields of the call's `Form`.
+        buffer_holds: With the next three, the fields of the call's `ArgumentRoles`.
         smallest: The least length of the whole array.
         largest: Its greatest length.
         rank: This rank.
@@ -167,7 +167,7 @@ class Neighbor(NamedTuple):
     process: int = 0
 
 
-class Layout(NamedTuple):
+class EngineLayout(NamedTuple):
     """The memory that an engine works with, apart from the arrays of a run and its scratch buffer.
 
     Attributes:

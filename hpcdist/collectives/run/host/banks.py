@@ -38,7 +38,7 @@ class Banks:
         memory: This rank's part. The reference keeps the shared allocation alive.
         addresses: Address of each neighbor's first bank.
         processes: Each neighbor's process ID if all ranks may read their neighbors' private memory, or else None.
-        turns: This rank's counts of turns; see `Layout`.
+        turns: This rank's counts of turns; see `EngineLayout`.
     """
 
     def __init__(self, transport: Members, hierarchy: Hierarchy, memory: NDArray[np.uint8], bank_nbytes: int) -> None:

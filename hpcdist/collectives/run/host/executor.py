@@ -15,7 +15,7 @@ from hpcdist.collectives.run.host.arguments import (
     PENDING,
     UNREADABLE,
     WRONG_LENGTH,
-    Layout,
+    EngineLayout,
     Neighbor,
     Position,
     RunArguments,
@@ -102,10 +102,10 @@ class Executor:
         self.rest: Callable[[Hashable], object] | None = None
         self._abandoned = False  # the engine stays in an interrupted run, but this rank no longer waits for it
 
-    def _make_layout(self, arrays: Sequence[tuple[int, int]]) -> Layout:
+    def _make_layout(self, arrays: Sequence[tuple[int, int]]) -> EngineLayout:
         """Collect the addresses that the engine needs: of the neighbors' memory, and of the check messages."""
         outgoing, incoming = self._checks[0], self._checks[1:]
-        layout = Layout(
+        layout = EngineLayout(
             neighbors=tuple(Neighbor(source=source, target=target) for source, target in arrays),
             me=0,
             bank_nbytes=0,
@@ -183,9 +183,9 @@ class Executor:
         return program.compiled() if self.compiled else program
 
     def _with_notes(self, program: TypedProgram, track: Track) -> TypedProgram:
-        from hpcdist.collectives.run.notes import Notes
+        from hpcdist.collectives.run.notes import ScheduleNotes
 
-        code = Notes(program.code.schedule, self.transport.rank, track.ranks).on_program(program.code)
+        code = ScheduleNotes(program.code.schedule, self.transport.rank, track.ranks).on_program(program.code)
         synchronizes = bool(program.identity) or program.title.startswith("allreduce")
         note = note_of(0, RECORDER.name(program.title or program.name), step=synchronizes)
         return program._replace(code=code, note=note)

@@ -18,7 +18,7 @@ from hpcdist.collectives.run.host.banks import Banks, bank_nbytes_for, buffer_nb
 from hpcdist.collectives.run.host.bound import HostRun
 from hpcdist.collectives.run.host.executor import Executor
 from hpcdist.collectives.run.host.programs import (
-    Format,
+    WireFormat,
     conversions_for,
     lowered,
     run_arguments_of,
@@ -68,7 +68,7 @@ class HostPlans(PlanExecutor):
         call = self._host_call(buffer, out)
         transport = self.transport
         decision = self.decision
-        data_format = Format.of(call.collective, call.dtype, call.op, self._sums_at_once(), transport.size)
+        data_format = WireFormat.of(call.collective, call.dtype, call.op, self._sums_at_once(), transport.size)
         capacity = _count_to_serve(call, decision)
         if not self._is_set_up:
             self._set_up(capacity, call.count, data_format)
@@ -127,7 +127,7 @@ class HostPlans(PlanExecutor):
         targets = views(self.transport, target, self._neighbors)
         return list(zip(sources, targets, strict=True))
 
-    def _set_up(self, capacity: int, count: int, data_format: Format) -> None:
+    def _set_up(self, capacity: int, count: int, data_format: WireFormat) -> None:
         """Allocate the banks for up to `capacity` elements, and any accumulator for `count`. Collective."""
         transport = self.transport
         decision = self.decision
@@ -160,7 +160,7 @@ class HostPlans(PlanExecutor):
             if all(transport.exchange(can_read_all, "read each other's memory")):
                 self._banks.processes = [probe.process for probe in probes]
 
-    def _lowered(self, capacity: int, data_format: Format, reads_input: bool) -> UnboundProgram:
+    def _lowered(self, capacity: int, data_format: WireFormat, reads_input: bool) -> UnboundProgram:
         transport = self.transport
         elements = data_format.elements
         if self._is_zero_copy:

@@ -34,14 +34,14 @@ def identity_of(*arguments: object) -> int:
     return xxh3_64_intdigest(repr(arguments).encode()) >> 1
 
 
-class Format(NamedTuple):
+class WireFormat(NamedTuple):
     """The format of a call's data while it is communicated, and the conversion to it, if one is needed."""
 
     elements: Elements
     accumulator: AccumulatorFormat | None
 
     @classmethod
-    def of(cls, collective: str, dtype: np.dtype, op: str, at_once: bool, size: int) -> Format:
+    def of(cls, collective: str, dtype: np.dtype, op: str, at_once: bool, size: int) -> WireFormat:
         """Return the format for arrays of `dtype` on `size` ranks; see `accumulator_format` for `at_once`."""
         if collective not in REDUCING:
             return cls(Elements.moved(dtype.itemsize), None)

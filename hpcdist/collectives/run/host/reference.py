@@ -23,7 +23,7 @@ from hpcdist.collectives.run.host.arguments import (
     PENDING,
     REFUSED,
     WRONG_LENGTH,
-    Layout,
+    EngineLayout,
     Position,
     RunArguments,
     TypedProgram,
@@ -51,7 +51,7 @@ from hpcdist.util.backoff import NAP
 from hpcdist.util.recorder import LAST_ROUND, RECORDER, ROUND_SHIFT, Track
 
 TEST_OF_ALL_NS = 50_000_000  # between two tests of all open requests
-_ENTRY_TURNS = 0  # indices of the two counters at `Layout.turns`
+_ENTRY_TURNS = 0  # indices of the two counters at `EngineLayout.turns`
 _RING_TURNS = 1
 _MOVES = Action.SEND, Action.RECEIVE, Action.SEND_CHECK, Action.RECEIVE_CHECK, Action.ZERO, Action.FETCH
 _WRITABLE = 0x200  # PyBUF_WRITE
@@ -88,7 +88,7 @@ class ReferenceEngine:
         hooks: Functions to call before instructions, by (stage, instruction). Fault injection uses them.
     """
 
-    def __init__(self, comm: Any, tag: int, status: Any, layout: Layout, track: Track | None = None) -> None:
+    def __init__(self, comm: Any, tag: int, status: Any, layout: EngineLayout, track: Track | None = None) -> None:
         """Send on the mpi4py communicator `comm` with `tag`. `status` is an `MPI.Status` for the engine's own use."""
         self._comm = comm
         self._tag = tag

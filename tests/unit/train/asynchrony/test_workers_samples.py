@@ -7,9 +7,9 @@ from hpcdist.codecs import CODECS
 from hpcdist.optim.layers import layers_of
 from hpcdist.optim.sgd import Momentum
 from hpcdist.sgd.order import Sampler
-from hpcdist.train.asynchrony.messages import Update
+from hpcdist.train.asynchrony.messages import WorkerUpdate
 from hpcdist.train.asynchrony.samples import FederatedSamples, GlobalBatchSamples, dirichlet_partition
-from hpcdist.train.asynchrony.shard import Shard
+from hpcdist.train.asynchrony.shard import ServerShard
 from hpcdist.train.asynchrony.wire import has_error_feedback
 
 
@@ -59,11 +59,11 @@ def test_all_copies_of_a_shard_are_bitwise_equal(codec):
     """One worker receives every version, one skips versions, and one joins late."""
     draw, start = np.random.default_rng(0), np.linspace(-1, 1, 600).astype(np.float32)
     stepping = Momentum(start.copy(), layers_of({"w": (600,)}), ranges=[(100, 500)], momentum=0.0)
-    shard = Shard(0, slice(100, 500), stepping, codec)
+    shard = ServerShard(0, slice(100, 500), stepping, codec)
     copies = {every: (start[100:500].copy(), 0) for every in (1, 3)}
     for version in range(1, 10):
         change = shard._wire.pack(draw.normal(size=400).astype(np.float32))
-        shard.merge({0: (Update(0, version, 0, samples=1, change=change), 1.0)}, 0.1, None)
+        shard.merge({0: (WorkerUpdate(0, version, 0, samples=1, change=change), 1.0)}, 0.1, None)
         for every, (values, known) in copies.items():
             if version % every == 0:
                 answer = shard.answer(0, known)
