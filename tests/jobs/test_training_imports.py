@@ -26,14 +26,14 @@ class Mean:
 
 @pytest.mark.long
 def test_a_built_in_model_on_an_hdf5_file(tmp_path):
-    check_imports(tmp_path, 2, 305, "--data", str(teacher.cached()), "--batch", "512", "--optimizer", "adamw")
+    check_imports(tmp_path, 2, 309, "--data", str(teacher.cached()), "--batch", "512", "--optimizer", "adamw")
 
 
 @pytest.mark.soak
 @pytest.mark.digits
 def test_a_numpy_model_on_one_rank(tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
-    check_imports(tmp_path, 1, 310, "--data", "digits", "--model", "mine.py:Mean")
+    check_imports(tmp_path, 1, 314, "--data", "digits", "--model", "mine.py:Mean")
 
 
 def test_the_settings_list_the_choices_of_features_that_they_do_not_import():

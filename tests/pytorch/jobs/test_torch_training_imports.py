@@ -15,4 +15,4 @@ def make():
 @pytest.mark.digits
 def test_a_module_on_two_ranks(tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
-    check_imports(tmp_path, 2, 322, "--data", "digits", "--model", "mine.py:make")
+    check_imports(tmp_path, 2, 326, "--data", "digits", "--model", "mine.py:make")
