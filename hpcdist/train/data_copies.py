@@ -17,11 +17,13 @@ from mpi4py import MPI
 from hpcdist.checkpoint.visibility import outsiders_of
 from hpcdist.data import copies, hdf5_arrays, importing
 from hpcdist.data.copies import Copy, NoCopyError
-from hpcdist.data.dataset import CACHE, Dataset, import_command
+from hpcdist.data.data_file import CACHE
+from hpcdist.data.dataset import Dataset
+from hpcdist.data.files import import_command
 from hpcdist.data.imported import ImportedDataset
-from hpcdist.data.importing import Contents
+from hpcdist.data.importing import FileContents
 from hpcdist.data.tables.table_options import TableOptions
-from hpcdist.data.validation import validate_blocks
+from hpcdist.data.validation import blocks_of, validate_blocks
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import on_all, on_root
 from hpcdist.mpi.world import topology_of
@@ -47,16 +49,18 @@ def read_from_copy(comm: MPI.Intracomm, data: Dataset, folder: Path, check_folde
         folder: The folder for the copy.
         check_folder: The check of that folder on each rank.
     """
-    contents = Contents({f"{split}/{name}": data.rows(split, name) for split in data.sizes for name in "xy"}, {})
+    contents = FileContents(
+        {f"{split}/{name}": data.file.rows(split, name) for split in data.sizes for name in "xy"}, {}
+    )
     try:
         if excess := on_root(comm, lambda: copies.excess(contents.layout.nbytes)):
             raise NoCopyError(excess)
         copy = _written(comm, lambda: contents, folder, check_folder)
     except NoCopyError as error:
-        _do_without_copy(comm, data, data.harm, str(error))
+        _do_without_copy(comm, data, data.file.harm, str(error))
         return
     _hand_over(comm, copy, data, "its chunks cannot be shuffled cheaply")
-    on_all(comm, lambda: data.read_from(copy.path))
+    on_all(comm, lambda: data.file.read_from(copy.path))
     _finish_check(comm, copy, data)
 
 
@@ -92,7 +96,7 @@ def can_read_directly(comm: MPI.Intracomm, source: Path, options: TableOptions) 
     return is_small and all(comm.allgather(on_all(comm, lambda: _sees(source))))
 
 
-def _import(source: Path, options: TableOptions) -> Contents:
+def _import(source: Path, options: TableOptions) -> FileContents:
     def require_within_limit(nbytes: int) -> None:
         if excess := copies.excess(nbytes):
             raise AgreedError(
@@ -107,7 +111,9 @@ def _import(source: Path, options: TableOptions) -> Contents:
     return contents
 
 
-def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path, check_folder: FolderCheck) -> Copy:
+def _written(
+    comm: MPI.Intracomm, contents: Callable[[], FileContents], folder: Path, check_folder: FolderCheck
+) -> Copy:
     """Write rank 0's `contents` into `folder`. Return the copy once all ranks see it, or raise `NoCopyError` on all."""
     if refusal := next(filter(None, comm.allgather(_refusal(check_folder, folder))), ""):
         raise NoCopyError(refusal)
@@ -128,13 +134,13 @@ def _written(comm: MPI.Intracomm, contents: Callable[[], Contents], folder: Path
 
 def _finish_check(comm: MPI.Intracomm, copy: Copy, data: Dataset) -> None:
     """Set `data.found`. Rank 0 has checked the samples while it wrote `copy`, and now adds their labels. Collective."""
-    data.found = tuple(on_root(comm, lambda: validate_blocks(data, data.blocks(), copied=copy.samples)))
+    data.found = tuple(on_root(comm, lambda: validate_blocks(data, blocks_of(data), copied=copy.samples)))
 
 
 def _hand_over(comm: MPI.Intracomm, copy: Copy, data: Dataset, reason: str) -> None:
     """Let rank 0 delete `copy` when it closes `data`. Another rank may close its data set while the rest still read."""
     if comm.rank == 0:
-        data.at_close = copy.remove
+        data.file.at_close = copy.remove
     size = on_root(comm, lambda: format_bytes(patiently(copy.path.stat).st_size))
     data.notes.insert(0, f"{data.path} is read from its copy {copy.path} ({size}), because {reason}")
 
@@ -176,7 +182,7 @@ def _refusal(check_folder: FolderCheck, folder: Path) -> str:
 def _do_without_copy(comm: MPI.Intracomm, data: Dataset, harm: Callable[[], str], reason: str) -> None:
     """Set the `shuffle_refusal` of `data`, or else warn once, although a launch may open its data set several times."""
     command = import_command(data.path, data.is_regression)
-    if on_root(comm, lambda: data.is_too_slow):
+    if on_root(comm, lambda: data.file.is_too_slow):
         data.shuffle_refusal = (
             f"{data.path} has large compressed chunks, so each step would decompress much of the file. It is not "
             f"copied, because {reason}. Run `{command}`, and give NEW.h5 to --data"

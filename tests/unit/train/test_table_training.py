@@ -15,7 +15,9 @@ from train_commands import folder, hpcdist
 from hpcdist import checkpoint
 from hpcdist.data.dataset import Dataset, store
 from hpcdist.data.validation import validate_all
-from hpcdist.train.inputs import data_metadata, open_data, open_for_evaluation
+from hpcdist.train.data_evaluation import open_for_evaluation
+from hpcdist.train.inputs import open_data
+from hpcdist.train.saving.state import data_metadata
 from hpcdist.train.settings.config import Config
 
 __all__ = ["folder"]  # fixtures
@@ -120,7 +122,7 @@ def test_a_separate_import_of_another_table_is_refused(facts):
 
 def test_the_label_is_part_of_the_cache_key_and_needs_a_table(facts):
     with open_data(COMM, Config(data="t.csv", label="carrier")) as data:
-        assert data.names == ["air", "rail", "sea"]
+        assert data.description.names == ["air", "rail", "sea"]
     with pytest.raises(RuntimeError, match="--label chooses a column of a table"):
         open_data(COMM, Config(data=facts["data"]["path"], label="late"))
 
