@@ -5,7 +5,7 @@ import pytest
 from mpi4py import MPI
 
 import hpcdist
-from hpcdist.collectives.run.host import programs
+from hpcdist.collectives.choose import decision
 from hpcdist.kernels.reduce import HOST_DTYPES
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3, 5, 6)]
@@ -17,7 +17,7 @@ def test_calls_and_plans_keep_their_bits(monkeypatch, dtype, op):
     world = MPI.COMM_WORLD
     x = np.random.default_rng(world.rank).normal(size=20_011).astype(HOST_DTYPES[dtype])
     expected = hpcdist.allreduce(world, x.copy(), op=op, algorithm="binary_blocks").tobytes()
-    monkeypatch.setattr(programs, "PIPELINED_PER_RANK", 1)
+    monkeypatch.setattr(decision, "PIPELINED_PER_RANK", 1)
     monkeypatch.setenv("HPCDIST_TOPOLOGY", "node=1")
     comm = world.Dup()
     assert hpcdist.allreduce(comm, x.copy(), op=op, algorithm="binary_blocks").tobytes() == expected
