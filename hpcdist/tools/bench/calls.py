@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 RATE = 10**9  # bit/s, of the virtual hosts
 ARRAYS, COUNTS = 40, 200  # that take turns
 MOST_RANKS = 1024
+FREED_BLOCK = 31 << 20  # bytes; glibc adapts its thresholds to freed blocks below 32 MiB
 PATTERNS = ONE_ARRAY, IN_TURN, NEW_ARRAY, CHANGING = "one array", "arrays in turn", "a new array", "changing counts"
 FROM_C = "allreduce, from C"
 COLLECTIVES = "allreduce", "bcast", "reduce", "allgather", "reduce_scatter", "alltoall", "gather", "scatter"
@@ -48,7 +49,8 @@ METHOD = f"""{PAIRED} A sample repeats a call for about {1e3 * SAMPLE_SECONDS:.0
 Each library has its own job, in which hpcdist runs on that library and alternates with it on the same float32 arrays.
 Gloo is a process group in an MPI job of PyTorch's environment. Both sides have their default settings, and hpcdist has
 no selection table. A ratio is the time of hpcdist's blocking call over the library's. Every element of every result is
-checked first: all-reduces against the exact sum, and the other collectives against the library.
+checked first: all-reduces against the exact sum, and the other collectives against the library. A large block is freed
+beforehand, as in any longer program. Otherwise glibc would return scratch memory to the system at each call.
 
 - **The all-reduce's patterns** are one reused array; {ARRAYS} arrays in turn, or a quarter as many from 4 MiB on; a new
   array, whose creation is timed too; and {COUNTS} counts in turn, from the size shown upwards.
@@ -86,6 +88,7 @@ def rows(comm: MPI.Intracomm, settings: Settings) -> Iterator[Row]:
     from hpcdist.mpi.collective_errors import on_all
 
     os.environ.pop(ENVIRONMENT, None)
+    np.empty(FREED_BLOCK, np.uint8)
     with ExitStack() as stack:
         library: Allreduce = partial(comm.Allreduce, MPI.IN_PLACE)
         if settings.is_gloo:

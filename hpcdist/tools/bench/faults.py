@@ -27,7 +27,7 @@ TIMEOUT = 120.0  # seconds
 METHOD = f"""Three ranks of this machine train the built-in `convnet`, and save a checkpoint every {INTERVAL} steps. The
 benchmark watches the run's log grow, and kills rank {VICTIM} after step {KILL_AT}. The **time lost** runs from the kill
 until {AFTER} new steps are logged, less the usual time of those. It includes repeated steps. The log must then have
-each step once, with a finite loss.
+each step once, with a finite loss. A server's log may leave steps out, because its merges are not steps.
 
 - **relaunch** starts the job again as soon as it has ended, without any queue. It resumes from the checkpoint.
 - **restarts** is `hpcdist run --restarts 1`, which also resumes from the checkpoint.
@@ -81,15 +81,18 @@ def seconds_lost(way: str) -> float:
             job.wait(TIMEOUT)
             job = stack.enter_context(launch.running(output))
         recovered = _time_of_step(job, folder, goal)
-        check_log(log.read(folder / "log.csv"))
+        check_log(log.read(folder / "log.csv"), may_skip="--preset" in WAYS[way])
     return max(0.0, recovered - killed - AFTER * step_seconds)
 
 
-def check_log(steps: Sequence[log.Row]) -> None:
-    """Raise `ProcessError` unless the log has each step once, with a finite loss."""
+def check_log(steps: Sequence[log.Row], may_skip: bool = False) -> None:
+    """Raise `ProcessError` unless the log has each step once, or with `may_skip` at most once, with a finite loss."""
+    previous = 0
     for number, row in enumerate(steps, 1):
-        if row.step != number or not math.isfinite(row.loss):
+        is_next = row.step > previous if may_skip else row.step == number
+        if not (is_next and math.isfinite(row.loss)):
             raise ProcessError(f"after the recovery, row {number} of the log has step {row.step} and loss {row.loss}")
+        previous = row.step
 
 
 def _logged_steps(folder: Path) -> int:
