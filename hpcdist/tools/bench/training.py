@@ -14,7 +14,7 @@ from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.sgd.reduction.methods import METHODS
 from hpcdist.tools.bench.harness import options
 from hpcdist.tools.bench.harness.jobs import measure_on
-from hpcdist.tools.bench.harness.report import Report, Row, benchmark, ratio
+from hpcdist.tools.bench.harness.report import PICTURE, Report, Row, benchmark, ratio
 from hpcdist.tools.bench.harness.training_runs import ACCURACY, accuracy_columns, run_folder
 from hpcdist.train.output import log
 
@@ -79,7 +79,9 @@ def rows(comm: MPI.Intracomm, only: Sequence[str], data: str, epochs: int, seeds
             runs[case] = [train({**settings, "seed": seed}) for seed in range(seeds)]
             yield {group: case, **_columns(runs[case], baseline)}
         if group == LARGE_BATCHES:
-            on_root(comm, partial(draw, runs, out / "large-batches.png"))
+            picture = out / "large-batches.png"
+            on_root(comm, partial(draw, runs, picture))
+            yield {PICTURE: picture.name}
 
 
 def _columns(runs: Sequence[Trained], baseline: Sequence[Trained]) -> Row:

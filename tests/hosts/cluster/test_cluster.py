@@ -362,7 +362,7 @@ def test_shared_folder_is_mounted_over_the_front_end_and_back_end_networks(own, 
     back, front = (line.split(": ")[1] for line in said.stdout.splitlines()[-2:])
     for point, interface, other in ((back, "eth0", "eth1"), (front, "eth1", "eth0")):
         program = (
-            "from pathlib import Path; from hpcdist.util import interfaces; before = interfaces.traffic(); "
+            "from pathlib import Path; from hpcdist.util.host import interfaces; before = interfaces.traffic(); "
             f"print(len(Path('{point}/given').read_text())); Path('{point}/{interface}').write_text('y'); "
             "print(*(f'{name}={each[\"received\"] >> 20}' for name, each in sorted(interfaces.since(before).items())))"
         )

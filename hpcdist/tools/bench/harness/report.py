@@ -28,6 +28,7 @@ from hpcdist.util.signals import interrupt_on_termination
 
 Row = dict[str, Any]  # a `Figure`, a number or a text for each column
 ABOUT = "about"  # a row with only this key describes the machine or the software of its section
+PICTURE = "picture"  # one with only this key names an image in the report's folder
 PAIRED = """The cases alternate in rounds, in a rotated and reversed order. A sample is the time of the slowest rank. A
 figure is the median over the rounds, with the 10th to 90th percentile in parentheses. Ratios are paired by round."""
 
@@ -98,15 +99,17 @@ class Stored(msgspec.Struct, tag_field="version", tag=3):
             raise ValueError(f"{error}. It is no report of this release; move it, or choose another --out") from None
 
     def write_page(self, path: Path) -> None:
-        """Write the Markdown, with the pictures that lie beside it."""
-        pictures = [f"![{picture.stem}]({picture.name})\n" for picture in sorted(path.parent.glob("*.png"))]
-        atomic_files.write_text(path, "\n".join([f"# {self.title}\n", f"{self.method}\n", *self._lines(), *pictures]))
+        """Write the Markdown."""
+        atomic_files.write_text(path, "\n".join([f"# {self.title}\n", f"{self.method}\n", *self._lines()]))
 
     def _lines(self) -> Iterator[str]:
         for name, section in self.sections.items():
             yield from (f"## {name}\n", f"    {section.command}\n", f"{', '.join(section.about)}.\n")
             for columns, rows in groupby(section.rows, tuple):
-                yield from table(columns, map(dict.values, rows))
+                if columns == (PICTURE,):
+                    yield from (f"![{name}]({row[PICTURE]})\n" for row in rows)
+                else:
+                    yield from table(columns, map(dict.values, rows))
             if section.failure:
                 yield f"**Incomplete:** {section.failure}\n"
 
