@@ -64,3 +64,19 @@ def test_an_example_ends_with_the_same_bits_after_a_time_limit_and_a_kill(tmp_pa
     assert site.run("python", *example, "resumed") == 0, site.log
     assert f"resumed from step {saved_step}\n" in site.log
     assert newest(tmp_path / "resumed") == newest(tmp_path / "whole")
+
+
+@pytest.mark.parametrize("name", ["sgd_explicit.py", "sgd_optimizer.py"])
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [(["absent.h5"], "no data file absent.h5"), (["data.h5", "--gpu"], "CuPy")],
+    ids=["file", "CuPy"],
+)
+def test_an_example_reports_what_is_missing_in_one_line(tmp_path, name, arguments, cause):
+    (tmp_path / "data.h5").touch()
+    (tmp_path / "cupy.py").write_text("raise ModuleNotFoundError(\"No module named 'cupy'\", name='cupy')")
+    path = os.pathsep.join([str(tmp_path), *sys.path])
+    code, output = run_in(tmp_path, sys.executable, SCRIPTS / name, *arguments, PYTHONPATH=path)
+    assert code == 1
+    assert len(output.splitlines()) == 1, output
+    assert cause in output
