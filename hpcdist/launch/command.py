@@ -66,11 +66,14 @@ def run(
 
         hpcdist run -n 4 -- python train.py
 
+    A Python script needs no `python` before it.
+
     Each rank gets the variables that PyTorch scripts expect from torchrun: RANK, WORLD_SIZE, LOCAL_RANK,
     LOCAL_WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The last two keep the values that you have set.
 
     After Ctrl-C or SIGTERM, ranks that handle the signal get as much time as they need, for example to write a
-    checkpoint. A second Ctrl-C ends the job at once.
+    checkpoint. A second Ctrl-C or a SIGKILL ends the job at once, but a second SIGTERM does not. SIGUSR1 and SIGUSR2
+    are passed on to the ranks. To simulate a crash, kill the ranks themselves.
 
     With --restarts, the program is started again after a failure, and finds the attempt's number in HPCDIST_ATTEMPT.
     Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.

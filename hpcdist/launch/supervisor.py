@@ -27,7 +27,7 @@ from types import FrameType
 logger = logging.getLogger(__name__)
 
 VARIABLE = "HPCDIST_STAND_IN"  # holds the file descriptor of the pipe to the supervisor
-DEATHS = "HPCDIST_DEATHS"
+DEATHS = "HPCDIST_DEATHS"  # names the file that lists killed ranks, with --survive under MPICH
 MAX_WILL_BYTES = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)

@@ -2,6 +2,9 @@
 
 On RDMA and on the path `aware`, a reduction sends about half a chunk: 64 to 512 KiB from the host, and at least 1 MiB
 from a GPU.
+
+On one node segments are large, because each Open MPI message from 4 KiB up costs a rendezvous and a system call. A
+program repeats its segments in rounds, so its length and its scratch memory do not grow with the array.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Test whether this process may read the memory of other ranks with Linux's cross-memory attach (`process_vm_readv`).
 
 Containers and Yama's ptrace scope can forbid it. hpcdist never changes these permissions.
+
+Collectives that only move data read large parts in this way: between cores without a common L3 cache, two copies
+through shared memory are slower than MPI's single copy.
 """
 
 from __future__ import annotations

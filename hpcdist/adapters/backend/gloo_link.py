@@ -1,6 +1,10 @@
 """The link of a process group whose members are not MPI ranks, as under torchrun. It never imports MPI.
 
 Collectives within a node run on hpcdist's engine in shared memory. Gloo carries the rest.
+
+This link has only the algorithms `auto` and `reproducible`, and ignores selection tables. It has no `uint64` reduction
+or complex product across nodes. Point-to-point messages have Gloo's limits: they complete only in `wait()`, `abort()`
+does not end them, and one that is too long ends the process.
 """
 
 from __future__ import annotations

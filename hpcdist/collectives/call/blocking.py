@@ -8,6 +8,10 @@ A call takes one of three paths, which differ from rank to rank:
 
 Each path starts with the same check that all ranks make the same call. Only if that check fails do the ranks exchange
 their arguments, to raise the same error everywhere.
+
+The pattern of the check depends only on the communicator, so ranks that disagree about the size still meet. Between
+nodes its steps have radix 4: a higher radix saves little, and costs mailboxes of 60 KiB for each further partner. On
+the first path, C reads the array objects itself, because doing so in Python takes longer than a small all-reduce.
 """
 
 from __future__ import annotations

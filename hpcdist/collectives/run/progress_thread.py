@@ -2,6 +2,10 @@
 
 MPI generally makes progress only inside MPI calls, and shared-memory collectives only when polled. Either the caller
 polls its plans between pieces of work, or this thread polls them.
+
+Between nodes, `plan.start()` hands the run to this thread. On one node the thread would only compete for the same
+cores, so the caller's `test()` makes progress. Each poll takes the core from the computation, so for host memory the
+thread's interval follows the observed time of a schedule's step.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from typing import IO
 from hpcdist.launch.checks import check_timeout
 
 GRACE = 30  # seconds for a launcher to end its ranks
-OWN_VARIABLES = "HPCDIST_JOB_VARIABLES"
+OWN_VARIABLES = "HPCDIST_JOB_VARIABLES"  # lists what this job has set, which a job that it submits must not inherit
 
 
 def as_own(variables: dict[str, str]) -> dict[str, str]:

@@ -1,4 +1,16 @@
-"""Run unbound programs on the C engine or its Python reference: wait for them, and report errors and hangs."""
+"""Run unbound programs on the C engine or its Python reference: wait for them, and report errors and hangs.
+
+These choices come from informal microbenchmarks with Open MPI 5.0.11 on a virtual machine with 2 cores:
+
+- Programs poll with `MPI_Test`, because `MPI_Wait` is no faster and cannot be interrupted. `MPI_Startall`,
+  `MPI_Waitall` and partitioned messages were no faster than individual calls.
+- The C code uses `MPI_Isend`, because Open MPI completes a short persistent send only after a round trip.
+- Unless ranks share cores, a rank polls before it yields, because yielding may cost a whole time slice. After such a
+  loss, waits sleep for a while instead, because the scheduler favors a thread that wakes up.
+- Outside the drop-in, a wait returns to Python every 200 ms for signals and deadlines.
+- In shared memory, each flag has one writer, and tiny data shares the flag's cache lines. These calls also poll MPI
+  occasionally, so that the program's other messages make progress.
+"""
 
 from __future__ import annotations
 
