@@ -147,6 +147,9 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
     for a function that takes the number of ranks and returns a Schedule. If that schedule is wrong, the faulty step is
     marked and the exit code is 1. For mpi4py code, give explicit:FILE.py:FUNCTION, or a name such as explicit:ring.
     With compiled: in place of explicit:, these are the steps that a plan runs.
+
+    The command knows no racks; to see two levels of the algorithm racks, give nodes with --topology. Like `hpcdist
+    verify`, it builds only one of the forms that the algorithm shared takes in a job.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
     if custom.is_code(algorithm):
@@ -232,6 +235,17 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     explicit:FILE.py:FUNCTION is mpi4py code of (comm, buffer). It runs on simulated ranks that buffer no send, and its
     messages and sums are checked. All ranks must get the same bits. The exit code is 1 if an algorithm is wrong, and 2
     if it cannot be verified.
+
+    Such a function is called many times with one communicator, on the same array and on others. The lengths are ones
+    that the ranks divide, that they do not, and below their number; up to 33 ranks, they reach 4 MiB. Each number in
+    the code is tried as a length in elements or bytes (up to 64 MiB on 3 ranks) and as a number of calls (up to 1,100).
+    The values are random, tiny, huge, mixed, zero, equal, cancelling and hardly changing ones. The arrays are NumPy's
+    of float32, and also CuPy's or of float64 if the code provides for them. Code that asks for its nodes gets several
+    placements, unless --ranks-per-node fixes one. What the function prints is discarded.
+
+    Each sum must be right within float32's rounding of its own terms. With FUNCTION.lossy = True, the terms are near 1,
+    and a sum may be off by 0.5. The report also names unreached branches, loops with a deadline, communicators that are
+    never freed, and tags above 32,767, which not every library accepts. None of these changes the exit code.
     """
     asked = _sizes(ranks)
     in_memory = algorithms.SHARED, "one_shot", "two_shot:3"

@@ -1,4 +1,8 @@
-"""Confine the failure of a user's all-reduce function to that function, as long as no rank is left waiting."""
+"""Confine the failure of a user's all-reduce function to that function, as long as no rank is left waiting.
+
+A sweep or a study then skips that case, measures the rest, and fails at the end. If other ranks wait for 5 s, it ends
+with the function's error, and keeps the earlier results.
+"""
 
 from __future__ import annotations
 

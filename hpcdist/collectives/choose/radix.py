@@ -1,4 +1,9 @@
-"""The all-reduces with several partners per step, and what the same-call check between nodes can carry of them."""
+"""The all-reduces with several partners per step, and what the same-call check between nodes can carry of them.
+
+Between nodes, that check has the messages of `recursive_multiplying`, and small host arrays are sent in them, also if a
+call names `recursive_doubling`. A plan has that algorithm's own messages. With one rank per node, the check also
+carries the scatter-reduce of `halving_doubling:4`, for arrays of up to about 100 to 240 KiB, depending on the ranks.
+"""
 
 from __future__ import annotations
 

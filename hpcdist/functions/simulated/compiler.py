@@ -1,4 +1,9 @@
-"""Recover the schedule of a function: to draw it, or to run it in place of the function, with the same bits."""
+"""Recover the schedule of a function: to draw it, or to run it in place of the function, with the same bits.
+
+The function is traced with arrays whose values cannot be read. The call is then repeated, and the schedule is compared
+with the function on values that include infinities, NaNs, and huge and tiny ones. The time depends on the messages, and
+not on the length, unless the function builds datatypes or index arrays.
+"""
 
 from __future__ import annotations
 

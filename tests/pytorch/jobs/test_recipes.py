@@ -86,7 +86,7 @@ def images(folder, monkeypatch):
 @pytest.fixture
 def text(folder):
     pytest.importorskip("peft")
-    Path("text.txt").write_text((ROOT / "docs/concepts.md").read_text())
+    Path("text.txt").write_text((ROOT / "docs/algorithms.md").read_text()[:5000])
 
 
 def test_resnet50_learns_and_resumes(images):

@@ -1,4 +1,8 @@
-"""Plans of compiled:FILE.py:FUNCTION. Rank 0 compiles the function, and the usual executors run its schedule."""
+"""Plans of compiled:FILE.py:FUNCTION. Rank 0 compiles the function, and the usual executors run its schedule.
+
+Up to 64 MiB, the job's ranks also call the function once on a host array, which reveals settings that only the user's
+program has made.
+"""
 
 from __future__ import annotations
 

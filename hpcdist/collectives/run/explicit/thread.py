@@ -2,6 +2,9 @@
 
 Each thread has a communicator of its own, and serves one optimizer. So the ranks need not agree on an order between
 optimizers, and none can hold up another.
+
+All ranks reduce the buckets in the same order. MPI's own waits spin, so a function begins only once all ranks have
+arrived. On a GPU, its input is then complete.
 """
 
 from __future__ import annotations
