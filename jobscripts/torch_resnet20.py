@@ -1,4 +1,4 @@
-"""ResNet-20 for small images (K. He et al., 2016), in plain PyTorch; see docs/pytorch.md.
+"""ResNet-20 for small images (K. He et al., 2016), in plain PyTorch; see docs/gpu.md.
 
 sbatch --gres=gpu:4 jobscripts/job.sbatch hpcdist train --model jobscripts/torch_resnet20.py:model --data fashion.h5
 """

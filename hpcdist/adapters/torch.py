@@ -40,7 +40,7 @@ class Distributed:
 
     The all-reduce overlaps with the backward pass and may outlast it. The first use of any `.grad` waits for it, so
     clipping, `GradScaler` and further optimizers see final gradients. A rank with an empty batch must still call
-    `optimizer.step()`. See docs/pytorch.md.
+    `optimizer.step()`. See docs/existing-programs.md.
 
     Several backward passes or optimizers, unused or added parameters, and sparse gradients all work.
 

@@ -2,6 +2,8 @@
 
 The canonical order splits the ranks at the largest power of two below their number, reduces each side in the same way,
 and combines the two results. Every step here adds at most one value to a chunk, so all executors give the same bits.
+
+Only a NaN's payload may vary. For `algorithm="reproducible"`, the cost model chooses among the variants of `build`.
 """
 
 from __future__ import annotations

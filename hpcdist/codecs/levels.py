@@ -23,6 +23,8 @@ from hpcdist.kernels.float_mode import in_default_mode
 class Levels(Codec):
     """Quantize values to `base` evenly spaced levels around 0, packed as digits of 64-bit words.
 
+    A GPU gives the host's bits, except that stochastic rounding draws other random numbers there.
+
     Args:
         base: Number of levels, from 3 to 256. The value of largest magnitude in a block maps to the level `-(base //
             2)`; the scale carries its sign.

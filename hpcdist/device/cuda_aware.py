@@ -3,6 +3,10 @@
 A rank cannot test this itself, because an MPI without CUDA support crashes on a device pointer. So the doctor's probe
 runs in a child process, and stores the result in a per-user cache file, keyed by the MPI library, the driver, CuPy
 and the transport settings. This module reads and writes that file. Messages and each collective have their own result.
+
+The probe takes some seconds, and does not cross the network. Cray MPICH with MPICH_GPU_SUPPORT_ENABLED=1 needs none.
+HPCDIST_CUDA_AWARE overrides the result, but not the check of `ucx_cache`. For a library that can send device memory but
+crashes in its own collectives, set it to `messages`, followed by any collectives that work, as in `messages,allgather`.
 """
 
 from __future__ import annotations

@@ -44,6 +44,8 @@ def select_gpu() -> int:
     Call this before creating CuPy arrays, and if possible before importing `mpi4py.MPI`. Without it, all ranks use GPU
     0. The index is the rank's number on its node, modulo the number of visible GPUs. HPCDIST_GPU overrides it.
 
+    If your home is read-only, call this before importing CuPy, so that hpcdist can move CuPy's cache of kernels.
+
     Raises:
         RuntimeError: If CuPy or a GPU is missing, or CUDA_VISIBLE_DEVICES or HPCDIST_GPU names a nonexistent GPU.
     """

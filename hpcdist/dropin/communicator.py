@@ -111,6 +111,30 @@ def wrap(comm: MPI.Comm, *, always: bool = False, reproducible: bool = False) ->
     not communicate. For each collective, either all ranks or none must use a wrapped communicator with equal options.
     The result's attribute `unwrapped` is the communicator without hpcdist.
 
+    Intracommunicators that are created from the result are wrapped too, except through `f2py`, `fromhandle` or `Merge`.
+
+    Between nodes, only all-reduces above 64 KiB run on hpcdist by default. On one node, these calls do:
+
+    - `Allreduce` and `Reduce_scatter_block` of any size;
+    - `allreduce` of NumPy arrays with `MPI.SUM`, from 16 KiB, and then without overflow warnings;
+    - `Allgather` and `Alltoall` up to 256 KiB per rank;
+    - `Reduce` above 64 KiB, and `Scatter` above 64 KiB per rank;
+    - `Reduce_scatter` above 256 KiB.
+
+    A selection table in rank 0's HPCDIST_SELECTION changes these sizes, but not for `Barrier` or methods that end in
+    `v`.
+
+    The library keeps nonblocking calls, scans, `Alltoallw`, other Python objects, derived datatypes, device memory,
+    user-defined operators, `MINLOC` and `MAXLOC`, and all calls under ULFM or without the C extension. `MAX` and `MIN`
+    of floats need `always`, because libraries differ on NaN. Do not pass device memory through
+    `MPI.buffer.fromaddress`, where hpcdist cannot recognize it.
+
+    Each communicator takes 788 KiB of shared memory per rank, and between nodes keeps up to 64 MiB of scratch memory.
+    Its first call on hpcdist needs the GIL, and may include the time to load hpcdist. Calls advance your pending sends
+    and receives, but a tight loop of calls that never wait does so only every few milliseconds. Signal handlers run
+    when a call has ended, and `Revoke` does not interrupt one. Profilers see point-to-point messages instead of
+    collectives.
+
     Args:
         comm: An mpi4py intracommunicator. A Cartesian or graph communicator keeps its methods; those of any other
             subclass are not kept.

@@ -14,6 +14,7 @@ from hpcdist.device import accelerator_of
 
 # On a GPU, each layer begins at a multiple of this many elements. In float32, these are the 512 bytes of PyTorch's and
 # CuPy's allocators. Compiled kernels rely on aligned parameters without checking their addresses.
+# Checkpoints, codecs and a `Model` subclass's methods on flat vectors never see the padding.
 ALIGNMENT = 128
 FIRST_AXIS, LAST_AXIS = 0, -1  # the output axis of a weight: in PyTorch, and in hpcdist's models
 

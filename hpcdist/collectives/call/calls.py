@@ -65,6 +65,16 @@ def plan(
 
     Collective over `comm`.
 
+    Within a node, host arrays pass through bounce buffers in shared memory, of up to 772 KiB per rank for each plan and
+    communicator. The size of /dev/shm does not matter. If a process would need more than 64 MiB for them, or the node
+    is short of memory, the ranks send messages instead, and `Plan.why` reports this. A fault-tolerant job never reduces
+    in shared memory, where a rank could wait forever for a failed peer.
+
+    On a GPU, a run follows the current stream of PyTorch for tensors, and of CuPy for all other arrays. bfloat16 needs
+    CuPy 14. CUDA IPC cannot share managed memory or that of `cudaMallocAsync`, so such CuPy arrays take the path
+    "staged". A tensor from PyTorch's `expandable_segments:True` or `backend:cudaMallocAsync` is copied through a GPU
+    buffer of the same size. Arrays from CuPy's `malloc_system` work only in blocking calls and checkpoints.
+
     Args:
         comm: An mpi4py intracommunicator. hpcdist communicates on a duplicate, so your own messages are unaffected.
         buffer: C-contiguous array of float64, float32, float16, bfloat16, bool, or any integer or complex type. All
@@ -91,7 +101,8 @@ def plan(
             that is unset, the cost model chooses.
         path: Data path for device buffers: "staged" (through host memory), "aware" (CUDA-aware MPI), "peer" (direct
             access to peer memory on one node) or "auto". "auto" uses HPCDIST_PATH if set, and otherwise the first of
-            peer, aware and staged that is known to work.
+            peer, aware and staged that is known to work. A forced path that is unusable is an error. If you name the
+            algorithm "shared", it uses peer memory within each node whatever the path.
         collective: The name of any blocking call except `barrier`. `buffer`, `out` and `algorithm` are as in that call,
             but "allgather" and "reduce_scatter" also take two whole arrays. On a device, all arrays must be whole, and
             there is no "gather" or "scatter".
@@ -171,6 +182,13 @@ def release(comm: MPI.Comm) -> int:
     is closed. The scratch memory and the device workspace of blocking calls are freed too, and their next all-reduce
     reads the selection table again. So is the device memory that closed plans have left for reuse.
 
+    hpcdist keeps that device memory once a process has used the path "aware", because a CUDA-aware MPI keeps a peer's
+    buffer mapped after its owner has freed it. CUDA reuses the address, and then refuses to map the new memory, with
+    `cudaErrorAlreadyMapped`. That can happen after `release`, `comm.Free()`, restoring a checkpoint, an allocation for
+    which hpcdist had to return the memory, or your own `free_all_blocks()` or `torch.cuda.empty_cache()`. The plan or
+    call then takes the next path and rank 0 warns of the cause; if you have requested "peer" or "shared", it raises an
+    error.
+
     Args:
         comm: The communicator on which the arrays and plans were created.
 
@@ -228,6 +246,28 @@ def allreduce(
     Blocking and collective over `comm`. New arrays and new counts cost no more than repeated ones, and no reference to
     them is kept. There are two exceptions. Plans are cached for large arrays from `empty`, and keep them alive. Device
     arrays have a plan for each recent size, and on the path "peer" they are copied through a workspace.
+
+    The first call in a size class builds a program that later calls reuse. A class ends at a power of two, at a limit
+    of the check across ranks, or at a boundary of the selection table. Scratch memory and the device workspace grow
+    with the largest call, and stay until `release` or `comm.Free()`. `allreduce`, `reduce` and `bcast` use the
+    workspace in pieces of up to 256 MiB; the other collectives need space for the whole array.
+
+    Arrays that are not in C order are copied. So is read-only input on an RDMA network, because UCX cannot send it. A
+    torch tensor does not record that it is read-only: pass the NumPy array behind it, or a clone.
+
+    The arrays of a list or dict may share memory, as tied weights do: each element gets its sum once, at the cost of a
+    copy and of sending it once for each view. Each number in a list or dict costs a call of its own, and numbers are
+    slower if the ranks mix ints and floats.
+
+    A 16-bit sum is rounded after each addition, or once per level with "shared". 16-bit and integer averages can send
+    more bytes than a sum. Logical operators give 0 or 1. Results do not depend on the compiler, its flags or the
+    thread's floating-point mode: reductions and codecs keep subnormals and round to nearest, even after
+    `torch.set_flush_denormal(True)`. That mode does apply to MPI's reductions, models, optimizers and low-rank
+    compression, so set the same mode on all ranks.
+
+    A wait releases the GIL, advances the program's other MPI messages, and runs signal handlers every 200 ms. The first
+    call on a communicator duplicates it, which Ctrl-C cannot interrupt. On Open MPI, that can hang while an `Idup` of
+    the same communicator is pending.
 
     Args:
         comm: An mpi4py intracommunicator.

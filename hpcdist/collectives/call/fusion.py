@@ -1,6 +1,7 @@
 """All-reduce a list or dict of arrays. Small arrays are packed together, so that they share a call's latency.
 
 A collection of contiguous NumPy arrays and scalars is validated only if its form is new, and is copied by a C loop.
+On a GPU, one kernel fills a pack and one empties it; only strided or overlapping arrays are copied singly.
 """
 
 from __future__ import annotations

@@ -26,6 +26,10 @@ def global_sum(comm: MPI.Comm, x: Any) -> float:
     order nor on how they are divided among the ranks. It is NaN if there is a NaN or infinities of both signs, and
     infinite if there is another infinity or the exact sum is out of range.
 
+    For a result that is the same on any number of ranks, the terms must not depend on the partition. BLAS does not
+    guarantee that for `A_local @ x`: use `(A_local * x).sum(1)`, which adds each row of a C-ordered matrix alike. A
+    vector of sums needs one call per element.
+
     Args:
         comm: An mpi4py intracommunicator.
         x: This rank's floats: an array of float64, float32, float16 or bfloat16, a list, or a number. Shapes and dtypes

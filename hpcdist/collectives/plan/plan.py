@@ -62,6 +62,12 @@ class Plan:
     Call the plan to run it blocking. For a non-blocking run, call `start`, then `test` or `wait`, and do not access
     the buffers until the run completes. A `with` statement closes the plan, unless its block raises.
 
+    Dropping the last reference also frees a plan, without waiting for the other ranks.
+
+    If the program ends or calls `MPI.Finalize` with started plans, hpcdist completes them first. It waits for ranks
+    that are still in their programs, for at most HPCDIST_TIMEOUT. Once all have ended, it drops a run that is not
+    complete after 5 s plus 0.1 s per MB. If a thread is then still in a call of MPI, the job aborts with a message.
+
     Attributes:
         algorithm: Name of the chosen algorithm; never "auto".
         segment_nbytes: Segment size in bytes; applies to inter-node messages if there are several nodes.

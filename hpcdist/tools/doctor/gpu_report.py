@@ -200,6 +200,13 @@ def gpu_report(ranks: int | None, launcher: str | None, tests: Path, max_bytes: 
 
     Run this once, without mpirun or srun. It runs hpcdist doctor, a sample of the GPU tests, the SGD examples and
     several short sweeps, and continues after a failure. The exit code is 0 only if all pass.
+
+    On a single GPU, two ranks share it. The results are the same, but the times say nothing about several GPUs, and
+    nccl and one_kernel cannot run.
+
+    A plan's kernel on peer memory has at most 256 thread blocks, and fewer with more peers, to leave room for the
+    backward pass. That bound is calculated, not measured. The report times other bounds: set HPCDIST_PEER_BLOCKS to the
+    smallest that keeps the bandwidth.
     """
     if launcher and ranks:
         raise click.UsageError("-n has no effect with --launcher; put the number of ranks in that command")

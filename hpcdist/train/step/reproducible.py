@@ -4,6 +4,9 @@ A batch is cut into a fixed number of micro-batches. Each starts from the same m
 gradient does not depend on the rank that computes it. The gradients are added in the canonical order of
 `algorithm="reproducible"`. A rank takes a block of micro-batches whose length is a power of two, so that its sum is a
 subtree of that order, and the all-reduce adds the subtrees. An idle rank contributes -0, which changes no sum.
+
+A rank with n micro-batches keeps log2(n) further copies of the gradient. BatchNorm's running statistics follow the last
+micro-batch. Clipping, LARS and LAMB use exact norms, and `--shard-optimizer` does not change the bits.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Choose the interpreter of device graphs. The compiled one must first pass a small all-reduce on the communicator.
 
-Both send the same messages, so the ranks need not agree on a forced choice.
+Both send the same messages, so the ranks need not agree on a forced choice. Both give the same bits.
+A waiting rank polls without sleeping, unless ranks share cores.
 """
 
 from __future__ import annotations

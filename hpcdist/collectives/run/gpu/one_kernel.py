@@ -2,6 +2,8 @@
 
 See `kernels/allreduce.cu`. The host sends no message and does not wait for the GPU.
 
+The result has the bits of "shared". There are no logical operators, and only real floats can be averaged.
+
 The workspace takes up to about 2 MiB per rank of the communicator, for each plan and once for the blocking calls.
 
 Kernels that the ranks start in different orders must run concurrently: for more than a few such plans, raise
