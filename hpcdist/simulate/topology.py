@@ -259,7 +259,12 @@ _NVL72 = _GPU_HOST | gpu_defaults("gb200") | {"ranks": 4, "nics": 4, "domain": 1
 _CARDS = _GPU_HOST | {"nics": 2, "nic": 25e9, "rails": False}
 _PCIE_5 = 35e9  # B/s that a ring achieves between cards; generation 4 has half of the rate
 
-# docs/simulator.md lists the sources.
+# a100, h100, h200, h800 and gb200 rest on the measurements of `hpcdist bench accuracy`. The other rates are nominal,
+# derived from related GPUs, or from these sources:
+# - b200, mi300x, peak rates and memory sizes: S. Bekman,
+#   https://github.com/stas00/ml-engineering/blob/744d01e18b79512572f64a6bbd8b5f4a725203a7/network/README.md
+# - gh200: CSCS, https://docs.cscs.ch/alps/hardware
+# - h100-pcie: https://github.com/NVIDIA/nccl/issues/1639
 PRESETS: dict[str, dict[str, Any]] = {
     "h100": _GPU_HOST | gpu_defaults("h100"),
     "h200": _GPU_HOST | gpu_defaults("h200"),

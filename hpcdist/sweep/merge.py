@@ -74,8 +74,9 @@ def merge(
 
         hpcdist merge sweep-*-nodes.json --figure busbw --tune selection.json
 
-    If several sweeps contain the same measurement, the latest is used. The exit code is 1 if any sweep recorded a wrong
-    result.
+    If several sweeps contain the same measurement, the latest is used; to draw both, plot their --csv files yourself.
+    Measurements with the default segment size count as the same, even if releases chose different sizes. The exit code
+    is 1 if any sweep recorded a wrong result.
     """
     heads, records, owners = collect(sweeps)
     for head in heads:

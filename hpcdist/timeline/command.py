@@ -107,6 +107,32 @@ def timeline(folder: Path) -> None:
 
     Prints where its time has gone, and writes timeline.json for Perfetto, timeline.png and summary.json to FOLDER. Of
     several launches, it takes the newest with the most ranks; for another, name one of its files in place of FOLDER.
+
+    Files: each rank writes its latest 130,000 messages and sums (15 MiB) to rank-N.npz, or to rank-N.2.npz and so on if
+    that exists. It writes at exit, at a stop or SIGTERM, and when the watchdog reports a hang. Until its last write, it
+    has a file rank-*.started. If the newest launch has left only those, this command fails, or warns if that launch
+    began during a recorded one. It reads the latest 4 million spans, and corrects clocks that a message contradicts.
+
+    Recorded: calls, plans and hpcdist.explicit have each message and sum. Codecs, libraries, DistributedOptimizer, the
+    PyTorch backend, checkpoints and the parts of the trainer's step have one span per call. A message lasts from its
+    posting until the rank sees it complete. On a GPU, a rank arrives at a call when its input is ready, and sums and
+    copies have the host's times. With the package nvtx, collectives are also NVTX ranges for Nsight Systems, which
+    slows small blocking calls.
+
+    Your own all-reduce function has its point-to-point calls on its communicator and on those derived from it. It gets
+    a subclass of mpi4py's communicator, which pickles a sent object twice. Its collectives, messages on MPI.COMM_WORLD
+    and MPI.Prequest.Startall are not recorded. After MPI.Request.Waitall and its relatives, a message lasts until the
+    function's next message or its end. A receive then has its buffer's size (0 if pickled), and no arrow if it is from
+    ANY_SOURCE. A matched probe stands for its receive. A step is one exchange: at most one send and one receive.
+
+    The report names a rank if its own work or loader has delayed the others for 5 % of the run, and takes that much
+    longer than the fastest rank's. It names a link that takes 4 times as long as the faster ones and so loses 5 % of
+    the run, which needs more than two hosts. Without an optimizer of hpcdist, each collective counts as a step. The
+    figure shows at most 16 ranks, the late ones first.
+
+    Of a sweep, it lists the four costliest sizes of each algorithm, without calibration and checks. auto and call:
+    count under the algorithm that they run, and the baselines as own work. Record only a few sizes, and take the times
+    from a sweep that does not record. In a training study, rank 0 can be late because it writes the results.
     """
     launch, is_newest = _choose(folder)
     recorded = _timeline_of(launch, folder)

@@ -93,7 +93,7 @@ def test_the_index_of_the_job_scripts_is_complete():
     assert listed == {path.name for pattern in ("*.py", "*.sbatch") for path in (ROOT / "jobscripts").glob(pattern)}
 
 
-@pytest.mark.parametrize("name", ["results.md", "methods.md", "simulator.md"])
+@pytest.mark.parametrize("name", ["results.md", "methods.md", "predicting.md"])
 def test_each_report_is_cited_with_the_version_that_it_measured(name):
     links = re.findall(r"\]\((\.\./results/.+?\.md)\)(.{0,20})", (ROOT / "docs" / name).read_text())
     assert links

@@ -84,6 +84,20 @@ def analyze(
     slow or failing hosts, links and racks, and ends with a line for sbatch --exclude.
 
         hpcdist analyze pairs/*.log --heat-map
+
+    A log may be compressed, and may hold several runs, launcher prefixes and other output. Sizes that OSU and IMB print
+    per rank are converted to totals: those of all-gather, all-to-all, gather, scatter, and Reduce_scatter of IMB 2019
+    and later. A GPU sweep's other algorithms are compared with its NCCL rows, by their times in place.
+
+    The limit on measured / expected time for NCCL between hosts is 1.25 from 64 MiB, 1.7 from 16 MiB, 2.5 from 2 MiB
+    and 3.4 below. In one host it is 1.25 from 16 MiB and 1.5 below. For MPI it is 1.33 from 1 MiB, 2 from 16 KiB and
+    2.5 below. It grows with the latency of the smallest sizes, which may be 3 times the expected one, or 6 times for
+    NCCL on an unknown network. The largest size and all from 256 MiB must reach 75 % of the expected bandwidth. From
+    2 MiB, the times in place and the cycles of nccl-tests count too.
+
+    The largest sizes are not normal beyond 3 times the expected latency plus 1.35 times the transfer time (2.5 times
+    for MPI's collectives). There is no verdict between that and the limit, if the sizes are too small, if a healthy and
+    a faulty machine fit equally well, or if the simulator has no model, as for gather.
     """
     given = Given(**{name: value for name, value in hardware.items() if value})
     if given.topology and given.topology not in PRESETS and not Path(given.topology).is_file():

@@ -40,6 +40,8 @@ def compare(before: Path, after: Path) -> None:
     the run-to-run spread of a sweep with --repeat. A larger difference within the noise is undecided. In logs, the
     times must differ by more than 10 %, in place or out of place. The slowest of several cycles or runs may take 50 %
     longer. The exit code is 1 if any measurement is slower, or if AFTER has wrong results, failed or did not finish.
+
+    Fewer sizes alone are no failure, so the log of an OSU run that hangs silently passes.
     """
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))

@@ -9,6 +9,7 @@ tree. So a plan makes the blocking call, unless `is_as_fast_nonblocking` knows b
 
 A blocking call spins until all ranks have arrived. So the thread of a started plan first sleeps until an MPI_Ibarrier
 is complete. A rank that waits for the plan joins that barrier too, but makes its call at once, and loses no latency.
+Sweeps, and optimizers that do not overlap, omit the barrier. Without MPI_THREAD_MULTIPLE, all plans are nonblocking.
 """
 
 from __future__ import annotations

@@ -85,6 +85,16 @@ def slow_hosts(
     no verdict.
 
         hpcdist slow-hosts --ranks-per-host 8 -- all_reduce_perf -b 1G -e 1G
+
+    A test is bad if it hangs, fails, has wrong values, or reaches less than 75 % of the healthy rate. Output that
+    cannot be read is judged by exit code and run time. The report blames a HOST that is bad with two healthy partners,
+    a LINK between two healthy hosts, or the UPLINK between two groups. It says UNDECIDED if there are too few results,
+    or if a saved log is bad only once, only in place, or only at a smaller size from 16 MiB. The JSON report has the
+    "faults" and the hosts to "exclude".
+
+    Uplinks show only if tests overlap, so a test should outlast its start-up. Without a topology, racks are inferred,
+    which is dependable only for two racks with consecutive host names. If the batch script's host fails, there is no
+    report. The default launcher is mpirun, because concurrent steps of srun --mpi=pmix can hang with Slurm 22.05.
     """
     if not (job := hostlist.job_hosts()) or not (allocation := own_job()):
         raise ValueError("slow-hosts runs inside a Slurm job; use sbatch or salloc, or give logs to `hpcdist analyze`")

@@ -140,6 +140,15 @@ def simulate(
         hpcdist simulate --model llama-70b --fsdp 16 --tp 8 --recompute selective --topology h100
 
         hpcdist simulate --model config.json -n 256 --global-batch 512 --search
+
+    With --library and --json, "time_s" is the best time in seconds, and "candidates" has each algorithm's time.
+    in_network is not pipelined, so its time is too long for small buffers. Below 1 MiB, give --cluster a --sweep of
+    that cluster too, because the overhead per message depends on your CPU.
+
+    In a training step, expert-parallel ranks have data of their own, so they multiply the batch as replicas do.
+    Gradients are sent in BF16 even without --bf16-gradients. --search tries only the schedules 1f1b and interleaved,
+    with up to 64 pipeline ranks, 8 stages per rank and 64 sequences per micro-batch. NVLink bridges between PCIe cards
+    are not modelled, and for mi300x, h100-pcie and l40s, compute time counts only FLOPs.
     """
     others["seed"] %= 1 << 64  # NumPy needs an unsigned seed
     place = ClusterOptions(**{name: others.pop(name) for name in ClusterOptions.__dataclass_fields__})
