@@ -2,6 +2,9 @@
 
 `os.path`, `glob` and, depending on Python's version, `pathlib` take an outage for a missing file. Use the functions
 here in their place.
+
+Errors such as EIO, ESTALE, a lost connection and a full disk are retried. A call that blocks is waited for. If deleting
+a checkpoint, or writing TensorBoard events, figures or profiles, fails for good, a run only reports that.
 """
 
 from __future__ import annotations

@@ -38,11 +38,41 @@ class Run:
     continues with the batch at which that was saved, and gives the bits of a run that was never stopped. On SIGUSR1,
     SIGTERM or SIGINT, the ranks save before their next batch and exit with code 85.
 
+    Parts are restored in place, so a captured CUDA graph stays valid. State that differs between ranks is saved for
+    each rank. Functions in a state dict are not saved, so the script must assign the same ones before the loop. A
+    stored part that a launch leaves out is carried into the later checkpoints. An optimizer keeps the script's rate
+    until the loop begins, so a schedule that is created after the run may read its base rate.
+
+    The run seeds the generators for each epoch, step and batch, also in data workers. After each seeding, cuDNN
+    rebuilds the dropout state of an LSTM or a GRU, which waits for the GPU.
+
+    While gradients accumulate, a save waits for an optimizer's step, for at most 32 batches or the longest accumulation
+    so far. A stop waits at most 10 s. Give each stage of a script a run with its own folder; a signal in the last step
+    of one stage stops the next. A run takes its folder over from an earlier job when its loop begins.
+
+    To detect ranks that drift apart, the run compares the parameters of modules, and other floating-point arrays that
+    have one shape on all ranks. A plain array that could be a rank's own sum draws only a warning: that is the case if
+    a module or a `DistributedOptimizer` holds the model, or if the array began equal and another one stays equal. These
+    are not compared:
+
+    - `values`, `PerRank`, shards, random states, modules' buffers and the state of PyTorch's optimizers;
+    - BatchNorm's statistics and codecs' residuals, by the names `running_mean`, `running_var`, `moving_mean`,
+      `moving_variance`, `batch_stats`, `residual` and `residuals`;
+    - pipeline stages: a module whose parameters have other names or shapes on another rank, and all parts of a program
+      that has a `Pipeline` or a stage of `torch.distributed.pipelining`.
+
     Example:
         run = hpcdist.Run("out", model=ddp, optimizer=optimizer, scheduler=scheduler)
         for epoch in run.epochs(90):
             for i, (x, y) in run.enumerate(loader):
                 ...
+
+        # With JAX, assign to the entries of a dict, and derive keys from the position.
+        state = {"params": params, "optimizer": optimizer.init(params)}
+        run = hpcdist.Run("out", state=state)
+        for epoch in run.epochs(10):
+            for i, indices in run.enumerate(sampler):
+                state.update(train_step(state, x[indices], jax.random.fold_in(key, run.step)))
 
     Args:
         directory: The folder of the checkpoints, on a file system that all ranks share.
@@ -52,12 +82,16 @@ class Run:
         values: The initial entries of `values`.
         comm: The ranks of the run. Default: MPI.COMM_WORLD.
         harmless: Names of variables that a resume may reset, and of other findings that are to be accepted. Each
-            refusal gives the name for its case.
+            refusal gives the name for its case. With "data", another sample order repeats the epoch. With "schedule",
+            the stored schedule holds.
         may_differ: Names of the parts whose weights differ between the ranks on purpose, as in local SGD.
         **parts: What the loop changes: objects with `state_dict` and `load_state_dict`, nested arrays, and the
             program's own random number generators. None is ignored, so a part may exist on only some ranks.
             `verify=True` is no part, but makes the run record digests of the parts at the update after each save. A
             resume then fails unless it reproduces them. After SIGUSR1, the run goes that far before it exits.
+            Periodic saves get digests too, at the cost of hashing the parts. A stop by SIGTERM or Ctrl-C cannot be
+            verified, nor can another number of ranks, or an update that comes more than 10 s after the signal.
+            Kernels that are not deterministic always show as a difference.
             `local=True` is no part either, but accepts a directory that only some nodes see; see `Store`.
 
     Raises:
@@ -90,7 +124,10 @@ class Run:
 
     @property
     def values(self) -> Values:
-        """This rank's sums, scores and counters, which are saved with the run: a dict that also takes attributes."""
+        """This rank's sums, scores and counters, which are saved with the run: a dict that also takes attributes.
+
+        For an object that each epoch creates, set `run.values.meter = vars(meter)`. Pickle other objects first.
+        """
         return self._values
 
     @property
@@ -100,6 +137,8 @@ class Run:
 
     def epochs(self, count: int, end: int | None = None) -> Iterator[int]:
         """Yield the numbers of the remaining epochs, as `range(count)` or `range(first, end)` does, and then save.
+
+        A run that has finished yields nothing, so the variables that its loop assigns stay unset.
 
         Args:
             count: The number of epochs in all launches. A larger one extends a completed run. With `end`, the number of
@@ -111,7 +150,15 @@ class Run:
     def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Yield the number and the content of each remaining batch of the epoch, as `enumerate(loader)` does.
 
-        Call this once in each epoch, for the training data. Without `epochs`, it is the run's only loop.
+        Call this once in each epoch, for the training data. Without `epochs`, it is the run's only loop. All ranks
+        must have equally many batches, and a `DataLoader` must keep `in_order=True`. PyTorch's `DistributedSampler`
+        follows the epochs even without `set_epoch`. For two batches in a step, pass `zip(batches, batches)` with
+        `batches = iter(loader)`.
+
+        A resume reads an `IterableDataset`, or a wrapper such as Accelerate's loader, again up to the stop. To avoid
+        that, make a stream with its own `state_dict` a part, and draw from it in a loop over `range(steps)`; the run
+        cannot seed its workers then. The job ends with an error if a rank waits for another's loader for longer than
+        the `timeout` of `init_process_group`.
 
         Args:
             loader: A PyTorch `DataLoader`, an `hpcdist.DistributedSampler`, a sequence or any other iterable.
@@ -128,7 +175,16 @@ class Run:
     def restored(self, name: str, initial: T) -> T:
         """Return the value that the variable `name` had in the stopped run, or else `initial`. This is not collective.
 
-        Later checkpoints keep the variable too. The warning of unsaved variables gives this line and its place.
+        Later checkpoints keep the variable too. The warning of unsaved variables gives this line and its place. The
+        initial value is None for a variable that the loop creates. A variable that the code above the inner loop uses
+        may need a second line, directly above that loop. If the checkpoint lacks a variable that the loop had changed,
+        as an older one may, this warns and returns `initial`.
+
+        The run reads the script's source to find the variables that need this line. Their value can reach a part, a
+        written model or a branch that does more than log, or it chooses among models, or chooses a file to load, copy
+        or delete. Lists and sums that are only logged start anew. The check follows your own functions and methods,
+        but not lambdas, libraries or a second name for a list or a dict. It recognises a library's logging calls by
+        their names. Without source, as under `python -c`, it refuses nothing.
 
         Example:
             best = run.restored("best", best)
