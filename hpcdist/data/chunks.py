@@ -1,6 +1,9 @@
 """How HDF5 stores an array, and reading its rows: scattered, or in order so that each chunk is decompressed once.
 
 A band is the rows that share their chunks. With h5py's default chunks, a band has a 16th to a 128th of the array.
+
+The validation and the import keep a band in memory, or above 384 MiB in a temporary file. NetCDF's missing values and
+`--standardise` take further passes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Access data files so that an outage of the storage is an `OSError`, and never looks like a missing or damaged file.
 
 `glob` and `h5py.is_hdf5` hide such errors.
+
+The arrays of a file may be virtual datasets or external links; `hpcdist data import` follows only links such as
+`train/x`. On every rank, each source file takes 0.6 MiB, a file descriptor, and one `stat` per batch.
 """
 
 from __future__ import annotations

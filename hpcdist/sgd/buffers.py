@@ -1,4 +1,8 @@
-"""Allocate the buffers of a step's all-reduces, in shared memory where the algorithm can use it."""
+"""Allocate the buffers of a step's all-reduces, in shared memory where the algorithm can use it.
+
+`hpcdist train` keeps its gradients in zero-copy arrays, except with `--codec`, `--pp`, `--ep`, `--device cuda` or
+`--survive`, with `--shard-optimizer` on several nodes, or if a selection table chooses a message-based algorithm.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,14 @@
 """Give all ranks a contiguous copy of an HDF5 file that cannot be shuffled cheaply, or that needs an import.
 
 A launch without its copy reads the file itself in the same order, unless that would be far too slow.
+
+Without a copy, a launch refuses compressed samples above 256 MiB with more than 8 in a chunk, and a file above 2 GiB
+that needs an import. A training set of up to 64 MiB is not copied for its chunks. A copy needs twice its size in a
+folder that all nodes see: beside the checkpoints, or in a study's folder. After a kill, the next launch there deletes
+it.
+
+`hpcdist evaluate` reads the run's file itself, unless that needs an import and is large or not on all nodes. It imports
+such a file, or another that `--data` names, into the user's cache.
 """
 
 from __future__ import annotations

@@ -20,6 +20,8 @@ class StopSignal:
     block. A SIGINT after an earlier signal raises KeyboardInterrupt. The workers that a PyTorch `DataLoader` starts
     meanwhile ignore these signals, so that they can serve the last step.
 
+    Under your own job script, a signal that arrives before this object exists kills the rank.
+
     Example:
         stop = hpcdist.StopSignal(comm)
         for step in range(first, steps):

@@ -7,6 +7,11 @@ On a GPU, a number that depends on the batch's values stays a tensor, because re
 
 With `next_token`, positions that the `attention_mask` hides are no targets, but the last padding on the left still
 predicts the first token.
+
+For a user's loss, the denominator comes from its call of `cross_entropy`, `nll_loss`, `mse_loss`, `l1_loss`,
+`smooth_l1_loss`, `huber_loss` or `binary_cross_entropy` (also with logits), with its `ignore_index` and class weights.
+A batch for which the code skips its usual call and returns 0 has no weight. With `--preset`, each worker takes its own
+mean. With `--codec`, compression starts only after the backward pass, when the number of targets is known.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The conversions by which the built-in losses fit targets to a module's output. None changes their meaning."""
+"""The conversions by which the built-in losses fit targets to a module's output. None changes their meaning.
+
+Targets need the output's shape, apart from axes of length 1 and, for `mse` and `binary_cross_entropy`, flattened axes.
+"""
 
 from __future__ import annotations
 

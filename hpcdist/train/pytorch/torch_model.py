@@ -6,6 +6,10 @@ the vectors are CuPy arrays, and the host does not wait for the GPU during the p
 
 If `forward` writes to a parameter, as an embedding with `max_norm` does, all ranks get the changed elements. If the
 frozen weights exceed 16 MiB, changes to them are merged only for such embeddings.
+
+A parameter that no rank uses is left out of the step. `get_extra_state()` is copied and saved like a buffer. A value
+that cannot be saved is refused, and so is extra state that changes under `--preset`. With `--pp` and `--precision`, a
+stage's parameters are rounded before autocast, and writes to them last for one pass only.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The recipes of docs/own-models.md: they run and resume, and their first losses are a plain PyTorch loop's."""
+"""The recipes of docs/models-and-data.md: they run and resume, and their first losses are a plain PyTorch loop's."""
 
 import re
 import shlex
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.limit(1800)]
 
 RESNET, LORA, UNET = (
     shlex.split(re.search(r"hpcdist train .*", text.replace("\\\n", " "), re.DOTALL)[0])
-    for _, text in blocks(ROOT / "docs/own-models.md", "sh")
+    for _, text in blocks(ROOT / "docs/models-and-data.md", "sh")
     if "jobscripts/torch_" in text
 )
 FEW_IMAGES = "--batch 24 --accumulate 2 --steps 20 --eval-every 20 --data-workers 1"

@@ -1,4 +1,4 @@
-"""The table in docs/training-reference.md is that of `Config`, whose errors name both conflicting settings."""
+"""The table in docs/training.md is that of `Config`, whose errors name both conflicting settings."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from hpcdist.train.settings.combinations import EXCLUSIONS
 from hpcdist.train.settings.config import Config, ConfigError, flag
 
-PAGE = Path(__file__).parents[3] / "docs" / "training-reference.md"
+PAGE = Path(__file__).parents[3] / "docs" / "training.md"
 
 
 def shown(feature):
