@@ -1,4 +1,8 @@
-"""End a job that hangs in a user's all-reduce function. A thread samples the stacks, so that no call is slowed."""
+"""End a job that hangs in a user's all-reduce function. A thread samples the stacks, so that no call is slowed.
+
+The job ends once all ranks have only waited for HPCDIST_TIMEOUT, and far longer than a correct all-reduce of that size
+takes. A function that computes gets that limit only after SIGTERM, and in a sweep's last checks.
+"""
 
 from __future__ import annotations
 

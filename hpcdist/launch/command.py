@@ -74,6 +74,12 @@ def run(
 
     With --restarts, the program is started again after a failure, and finds the attempt's number in HPCDIST_ATTEMPT.
     Within a Slurm job, the ranks then run on the job's hosts; those that are not needed are spares.
+
+    A spare replaces a lost host, or the host on which the program failed first; the trainer's storage errors blame no
+    host. After two faults, a host is used only if the job cannot run without it, and one that Slurm has marked down is
+    not taken back. After two equal failures without progress, or three if the hosts have changed, the job ends with the
+    program's exit code. If too few hosts answer for 12 host timeouts, the code is 75. With restarts, HPCDIST_TIMEOUT
+    defaults to 600 and HPCDIST_TIMEOUT_ACTION to abort. After scancel, the ranks have Slurm's KillWait to save.
     """
     _leave_interactive_step()
     for name in TORCH_NAMES:  # all ranks would inherit the caller's

@@ -3,6 +3,7 @@
 Ranks on neighboring nodes exchange one message, the probe. If it arrives through TCP connections between the two
 processes, the transport is TCP. The kernel counts that for each connection, so the answer does not depend on the MPI
 library, its settings, IPoIB or other traffic. Otherwise, the RDMA ports whose counters moved have carried the probe.
+Other jobs' traffic can thus add a port to the report, but cannot hide a fallback to TCP.
 """
 
 from __future__ import annotations

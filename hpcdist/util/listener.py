@@ -3,6 +3,9 @@
 Both sides authenticate with an HMAC-SHA256 challenge-response before a request is read. The secret is never sent.
 All later messages are signed, but not encrypted. Each direction of each connection has its own key, and a signature
 covers everything that was sent before it, so a message that is changed, repeated, left out or reordered is refused.
+
+Signing adds about 10 us to a message at each end, and limits a controller's connection to about 1 GB/s (one core with
+SHA extensions). Only arrays that pass directly between two of a controller's ranks on one host are not signed.
 """
 
 from __future__ import annotations

@@ -83,7 +83,7 @@ def test_example_programs_run_with_their_documented_commands(name, tmp_path):
 
 
 def test_the_slurm_page_quotes_the_plain_script():
-    assert (ROOT / "jobscripts/plain.sbatch").read_text() in (ROOT / "docs/slurm.md").read_text()
+    assert (ROOT / "jobscripts/plain.sbatch").read_text() in (ROOT / "docs/clusters.md").read_text()
 
 
 def test_the_readme_quotes_the_example_programs():

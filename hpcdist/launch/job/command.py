@@ -77,6 +77,29 @@ def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **opt
 
     SIGUSR1 is passed on to the ranks. A program that then saves and exits with code 85 has stopped with a checkpoint.
     hpcdist train gets an output folder, --resume auto and, in a job with GPUs, --device cuda.
+
+    Cores: The ranks share a node's cores equally. Each runs one thread per core, or a single thread if the job asks for
+    tasks but not for their cores. With GPUs, srun binds the ranks to cores unless SLURM_CPU_BIND is set. Open MPI's
+    mpirun binds them if the site confines jobs to their cores, and otherwise leaves a rank with several cores unbound.
+
+    Devices: Each rank finds its GPU in HPCDIST_GPU and its RDMA ports in UCX_NET_DEVICES. If the ports disagree with
+    `nvidia-smi topo -m`, set NICS="mlx5_0:1 mlx5_1:1" for GPU 0, 1 and so on. CUDA_VISIBLE_DEVICES keeps its order, so
+    a script can select its GPU by LOCAL_RANK. mpirun ignores Slurm's GPU binding.
+
+    LAUNCH: The job adds the missing options for nodes, ranks, cores and GPUs, unless LAUNCH sets the number of ranks. A
+    binding option in LAUNCH overrides the job's. A container's launcher must pass the standard input to rank 0.
+
+    Requeueing: Keep USR1 in --signal, because USR2 works only once the ranks have started, and TERM counts as scancel.
+    The job fails after IDLE_STARTS (default 3) starts in a row without progress. Your own program has made progress if
+    it stops on request or runs for 5 minutes. A launcher can return 0 after a failure, so the job goes by the trainer's
+    record and the ranks' own exit codes, which they note in the temporary folder .job-JOBID.
+
+    Slurm: Only the first part of a heterogeneous job runs. A job that is submitted from another ignores the inherited
+    SLURM_ variables if scontrol answers; before Slurm 23.02, unset SLURM_NTASKS first. With Slurm 24.05 to 25.11, a
+    completed job can start once more if a save outlasted a preemption's grace time, or after more than three
+    preemptions. Under PreemptMode=CANCEL, a preempted job ends as PREEMPTED, so let its successors depend on afterany.
+
+    PBS: The tasks are those of mpiprocs, and the GPUs those in CUDA_VISIBLE_DEVICES.
     """
     command = options["command"] = with_interpreter(options["command"], "python")
     of_rank = {name: options.pop(name) for name in ("state", "cores", "with_gpus")}

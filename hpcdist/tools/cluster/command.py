@@ -101,7 +101,19 @@ def up(
     gpus: int | None,
     name: str,
 ) -> None:
-    """Create virtual hosts and the network between them."""
+    """Create virtual hosts and the network between them.
+
+    Each host is a set of Linux namespaces with its own name, eth0, process IDs and /dev/shm. The machine's interfaces
+    and firewall are not changed.
+
+    A link is a token bucket in each direction, which passes the first 256 KiB at once. It queues 100 ms of traffic and
+    then drops packets, but never reorders them. --lossless is closer to InfiniBand, and gives more repeatable timings.
+
+    With --latency, a packet occupies the sender's and the receiver's port for its bytes, and for at least a fifth of
+    the latency. Without root, a busy machine adds to the latency.
+
+    `hpcdist cluster exec --help` describes the cluster's Slurm.
+    """
     if not with_slurm and (cores or gpus or slurm_topology):
         raise ValueError(
             "--slurm-topology, --cores and --gpus only configure Slurm's nodes; add --slurm or remove them"
@@ -182,7 +194,8 @@ def run(
 ) -> None:
     """Run COMMAND as an MPI job on the virtual hosts.
 
-    Exits with mpirun's exit code. If a host dies during the job and mpirun still returns 0, exits with 1.
+    Exits with mpirun's exit code. If a host dies during the job and mpirun still returns 0, exits with 1. A cut link
+    is not detected. On a busy machine, Open MPI may warn that setpgid failed in the parent, which is harmless.
     """
     from hpcdist.tools.cluster import launch  # imported late because it searches for an MPI installation
 
@@ -202,6 +215,14 @@ def execute(host: str | None, name: str, command: tuple[str, ...]) -> None:
         hpcdist cluster exec -- sbatch --wait job.sbatch
 
     Exits with the exit code of COMMAND.
+
+    In a cluster with --slurm, jobs run as root, and the declared cores and GPUs need not exist. In place of sacct, read
+    jobs.log next to $SLURM_CONF. Jobs in the partition urgent preempt those in normal, with a grace time of 30 s and
+    preempt_send_user_signal.
+
+    Slurm notices a killed or cut host after 15 to 30 s, and misses one that is healed sooner. sbatch --wait can return
+    30 s late. Slurm holds a requeued job for about two minutes; to skip that, wait 2 s and run `scontrol update
+    JobId=ID StartTime=now`.
     """
     from hpcdist.tools.cluster import launch  # imported late because it searches for an MPI installation
 

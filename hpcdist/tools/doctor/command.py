@@ -66,7 +66,8 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
         hpcdist run -n 4 -- hpcdist doctor
 
     The exit status is 1 if any check fails, and 0 if there are only warnings. The storage checks write to a temporary
-    subdirectory of the checkpoint directory and remove it afterwards.
+    subdirectory of the checkpoint directory and remove it afterwards. The doctor cannot see disk quotas, or a GPU
+    allocator that is selected in code.
     """
     comm, problem = start(timeout)  # modules that need MPI are imported lazily, after this call
     first = is_first(os.environ) if problem else comm.rank == 0

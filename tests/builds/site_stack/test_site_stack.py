@@ -1,4 +1,4 @@
-"""The recipe of docs/sites.md keeps a centre's older packages, and hpcdist works on them.
+"""The recipe of docs/clusters.md keeps a centre's older packages, and hpcdist works on them.
 
 `make test-site-stack` and `make site-stack-soak` install the stacks, in the folder HPCDIST_BUILD_TOOLS.
 """
@@ -42,7 +42,7 @@ class Site:
             (package,) = folder.glob("*.whl")
             self.environment["PYTHONPATH"] = str(self.stack / PACKAGES)
             self.environment["LD_LIBRARY_PATH"] = str(self.stack / "lib")
-        _, recipe = next(blocks(ROOT / "docs/sites.md", "sh"))
+        _, recipe = next(blocks(ROOT / "docs/clusters.md", "sh"))
         assert "'.[digits]'" in recipe
         recipe = recipe.replace("'.[digits]'", f"'{package}[{extras}]'")
         self.run(f"module() {{ :; }}; sbatch() {{ :; }}; cd source\n{recipe}env -0 > ../environment")

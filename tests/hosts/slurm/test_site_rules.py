@@ -76,7 +76,7 @@ def test_more_preemptions_than_slurm_requeues_do_not_hold_the_job(tmp_path):
 
 @pytest.mark.sampled
 def test_the_manuals_chain_of_jobs_continues_a_run_where_requeueing_is_forbidden(tmp_path):
-    [recipe] = re.findall(r"```sh\n(for [^`]*singleton[^`]*)```", (ROOT / "docs/slurm.md").read_text())
+    [recipe] = re.findall(r"```sh\n(for [^`]*singleton[^`]*)```", (ROOT / "docs/clusters.md").read_text())
     with centre(tmp_path, settings=["JobSubmitPlugins=lua"], files={"job_submit.lua": REFUSES_REQUEUE}) as site:
         with pytest.raises(AssertionError, match="submission failed"):
             site.sbatch(SCRIPT, "true")

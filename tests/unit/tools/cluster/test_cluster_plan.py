@@ -231,5 +231,5 @@ def test_invalid_arguments_are_rejected_before_any_setup(arguments, complaint):
 
 
 def test_docs_mention_every_subcommand():
-    text = (ROOT / "docs" / "virtual-hosts.md").read_text()
+    text = (ROOT / "docs" / "clusters.md").read_text()
     assert all(f"hpcdist cluster {name}" in text for name, each in command.commands.items() if not each.hidden)
