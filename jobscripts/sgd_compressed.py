@@ -4,7 +4,7 @@ python jobscripts/make_data.py rings.h5
 hpcdist run -n 3 -- python jobscripts/sgd_compressed.py rings.h5 --epochs 2
 
 With --replicas 3, start three times as many ranks with `hpcdist run --survive`. One of each three may then die.
-The data is any file of `hpcdist data import`. docs/methods.md explains the settings.
+The data is any file of `hpcdist data import`. docs/results.md explains the settings.
 """
 
 import argparse

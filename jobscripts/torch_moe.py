@@ -3,6 +3,10 @@
     hpcdist run -n 2 -- python jobscripts/torch_moe.py MODEL OUT STEPS
 
 MODEL is the name or folder of a Qwen-MoE, Mixtral or OLMoE. `from_pretrained("OUT/model")` loads the result.
+
+An expert's layers are named gate_proj, up_proj and down_proj in all these models. DoRA cannot adapt them, because it
+reads their weights. Each rank loads the whole model before it keeps its own experts, and `save` collects them all in
+rank 0's host memory.
 """
 
 import sys

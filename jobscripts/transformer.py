@@ -4,7 +4,7 @@ Plain SPMD, in which every rank runs this script:
 
 hpcdist run -n 2 -- python jobscripts/transformer.py spmd --steps 4
 
-As a client of `hpcdist controller start` (see docs/controller.md), on one island or pipelined over two:
+As a client of `hpcdist controller start` (see docs/other-methods.md), on one island or pipelined over two:
 
     python jobscripts/transformer.py data-parallel
     python jobscripts/transformer.py pipeline

@@ -32,6 +32,17 @@ class ShardedExperts(nn.Module):
     The parameters of other ranks' experts become empty, so that a model and its optimizer have the same entries on any
     number of ranks. Gradients are those of the mean of the ranks' losses, as with DDP, and zero for an idle expert.
 
+    - Initialize or load the experts before you pass them.
+    - Give the optimizer the empty parameters too; they keep their `ndim`. It must work element by element, as SGD and
+      Adam do.
+    - All ranks must call the layer equally often, also in evaluation. Give Transformers' `generate` `synced_gpus=True`.
+    - Clip with this module's `clip_grad_norm_`, and use no `GradScaler`, which sees only one rank's experts.
+    - Call `exclude_from_ddp` on all ranks after the last change to the model.
+    - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
+      and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`.
+    - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
+      ranks.
+
     Args:
         experts: All experts, on every rank. Each maps [tokens, width] to the same shape, and has no buffers in its
             state dict.

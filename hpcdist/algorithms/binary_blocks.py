@@ -81,6 +81,8 @@ def binary_blocks(size: int) -> Schedule:
 
     Steps: 2 t(largest), see `scatter_reduce`. Bytes sent per rank: at most 2 nbytes.
     Source: Rabenseifner, Optimization of collective reduction operations, ICCS 2004; Gloo's description of it.
+
+    Plans overlap the pieces of different blocks.
     """
     return then(scatter_reduce(size), all_gather(size), "binary_blocks")
 

@@ -77,6 +77,8 @@ def circulant(size: int, *, radix: int = 2) -> Schedule:
     Bytes sent per rank: 2 (size - 1) / size * nbytes, which is optimal.
     Source: Traeff, Optimal, non-pipelined reduce-scatter and allreduce algorithms, arXiv 2410.14234; Bruck et al., IEEE
     TPDS 8(11), 1997, for the all-gather.
+
+    A radix above 2 extends the source.
     """
     return then(scatter_reduce(size, radix), all_gather(size, radix), "circulant")
 

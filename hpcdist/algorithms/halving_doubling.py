@@ -51,6 +51,9 @@ def halving_doubling(size: int, *, radix: int = 2) -> Schedule:
     With `radix` 4, there are 2 ceil(log2(size) / 2) steps, and no rank is idle or sends its whole buffer.
     Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
     2005.
+
+    Compared with MPICH's code (model-labelled), no difference was found. In both, surplus ranks send whole buffers; in
+    Rabenseifner's own code, they exchange halves.
     """
     return then(scatter_reduce(size, radix), all_gather(size, radix), "halving_doubling")
 

@@ -7,6 +7,8 @@ Source: S. Jeaugey, "Massively Scale Your Deep Learning Training with NCCL 2.4",
 
 `CHANNELS`, up to 64, is the number of parallel rings or trees, which enter a node at different ranks. The default is
 one per rank of a node, at most 16, and one on a single node.
+
+Compared with NCCL's code (model-labelled): the channels rotate the local ranks, and do not follow a topology graph.
 """
 
 from __future__ import annotations

@@ -25,6 +25,9 @@ def pairwise(size: int) -> Schedule:
 
     Steps: size. Bytes sent per rank: (size - 1) / size * nbytes.
     Source: Thakur, Rabenseifner and Gropp, IJHPCA 19(1), 2005.
+
+    Compared with MPICH's code (model-labelled): this always sends to rank + i, whereas MPICH pairs ranks by XOR on a
+    power of two.
     """
     steps = tuple(_round(size, distance) for distance in range(size))
     return Schedule("pairwise", size, size, steps, ALLTOALL, input_chunks=size, alike=True)

@@ -25,6 +25,8 @@ def recursive_doubling(size: int) -> Schedule:
     Bytes sent per rank: log2(p) * nbytes; if size != p, at most nbytes more.
     Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
     2005.
+
+    Compared with MPICH's code (model-labelled), no difference was found.
     """
     p = largest_power(size)
     kept = np.array(kept_by_fold(size))

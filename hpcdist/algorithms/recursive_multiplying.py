@@ -89,6 +89,8 @@ def recursive_multiplying(size: int, radix: int = RADIX) -> Schedule:
     Bytes sent per rank: (radix - 1) * nbytes per step; if size is no power of two, up to twice that.
     Source: Ruefenacht, Bull and Booth, Generalisation of recursive doubling for AllReduce, EuroMPI 2016.
 
+    There is one radix for all steps, and surplus ranks are added as in `recursive_doubling`, to keep its bits.
+
     Raises:
         ValueError: If `radix` is not 2 or 4.
     """

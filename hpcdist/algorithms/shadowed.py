@@ -4,6 +4,8 @@ A rank that receives all gradients and applies all optimizer steps holds the tra
 while the other ranks continue. Each of the p workers sends it one reduced chunk, nbytes / p extra bytes.
 
 Source: A. Bhardwaj et al., "Checkmate: Zero-Overhead Model Checkpointing via Network Gradient Replication", NSDI 2026.
+
+Compared with the authors' code (model-labelled): the ranks send the extra copy, and not the switch.
 """
 
 from __future__ import annotations

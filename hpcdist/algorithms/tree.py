@@ -39,6 +39,8 @@ def tree(size: int) -> Schedule:
     Steps: 2 ceil(log2(size)). Bytes sent per rank: at most ceil(log2(size)) * nbytes, by rank 0.
     Source: Thakur, Rabenseifner and Gropp, Optimization of collective communication operations in MPICH, IJHPCA 19(1),
     2005.
+
+    Compared with MPICH's code (model-labelled), no difference was found.
     """
     return then(scatter_reduce(size), all_gather(size), "tree")
 

@@ -2,6 +2,12 @@
 
 F. Seide et al., "1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed Training of Speech
 DNNs", Interspeech 2014. Training arranges a gradient so that the values of each column are adjacent.
+
+Compared with CNTK's code (model-labelled): a column belongs to an output unit here, and to an input in CNTK's dense
+layers. Each hop quantizes again, with its own error feedback.
+
+There is no code for zero, so an unused weight gets noise, which error feedback cancels. Adam amplifies that noise, so
+it moves an embedding's unused rows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The casts of the codecs "float16" and "bfloat16". An ordinary plan sums the 16-bit array between them."""
+"""The casts of the codecs "float16" and "bfloat16". An ordinary plan sums the 16-bit array between them.
+
+The array is scaled first, so values that fit the type cannot overflow. float16 rounds values below about 6e-8 times the
+number of ranks to zero. A gradient beyond its range ends the trainer or `DistributedOptimizer` with an error, unless
+there is a loss scale.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,14 @@
 """Block-wise linear quantization: one scale per block and one small integer per value.
 
 The sources are D. Alistarh et al., "QSGD", NeurIPS 2017; W. Wen et al., "TernGrad", NeurIPS 2017; and T. Dettmers et
-al., "8-bit Optimizers via Block-wise Quantization", ICLR 2022. docs/methods.md lists the differences.
+al., "8-bit Optimizers via Block-wise Quantization", ICLR 2022. The differences are model-labelled:
+
+- qsgd, against the paper: there is no Elias code, and one scale per 512 values.
+- terngrad, against the authors' code: there is one scale per 80 values, not per layer, and no clipping.
+- blockwise8, against the paper: it quantizes messages, not optimizer state, to evenly spaced levels in blocks of 256.
+
+Rounding every partial sum multiplies the error of qsgd and terngrad. Above two ranks, `auto` therefore runs them with
+`direct`, which rounds only twice. The codec levels has one scale per 256 values; it and multihop claim no source.
 
 Scales have few enough significant bits that their multiples are exact, and enough that the block's largest value maps
 to the outermost level. Decoded values therefore encode to the same message again.

@@ -2,6 +2,9 @@
 
 A. Aji, K. Heafield, "Sparse Communication for Distributed Gradient Descent", EMNLP 2017. The top k are selected again
 from the partial sum at each hop, so message size does not grow with the number of ranks.
+
+Compared with the authors' code (model-labelled): this selects exactly k values of each message, where the source has
+one sampled threshold.
 """
 
 from __future__ import annotations

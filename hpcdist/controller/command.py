@@ -86,6 +86,8 @@ def stop(file: Path) -> None:
     """End a service. Its clients are disconnected, their work is cancelled, and its islands exit.
 
     Waits for that, and fails with the reason if the service or an island does not end in order.
+
+    SIGTERM also ends a service and its work.
     """
     if why := _ask(file, STOP, limit=STOP_LIMIT + LIMIT)[1]:
         raise click.ClickException(why)
@@ -103,6 +105,8 @@ def attach(file: Path, wait: float, device: str | None) -> None:
 
     On a cluster, launch it with mpirun or srun. The ranks serve until the controller ends or the island is drained. If
     the controller has a client program, each rank runs that script to load its sharded functions.
+
+    Jobs may use different MPI libraries. A job drains itself on SIGUSR1, which Slurm can send before the time limit.
     """
     address, _ = _ask(file, STATUS, wait)
     if not address.command:

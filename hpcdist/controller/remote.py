@@ -41,6 +41,18 @@ def connect(
 ) -> RemoteClient:
     """Connect to a running controller, such as the service of `hpcdist controller start`, as one of its clients.
 
+    The client does not wait for `scatter`, `replicate` or calls, so their errors appear when you use the array, or at
+    `close`. Clients cannot use each other's arrays. A client gets its whole share of an island only while it has runs
+    queued, so submit ahead. Running functions are never preempted.
+
+    A call runs what you last defined or reloaded, and submitted calls keep the old definitions; `definitions` lists the
+    changes that the client misses. Your own modules are sent too, even if a function imports them in its body. Restart
+    the islands after you change an installed package.
+
+    Ctrl-C while waiting cancels all of the client's unfinished runs, as does its death. Finished arrays remain usable
+    after Ctrl-C. Hosts and waiting clients report a hanging function after `HPCDIST_TIMEOUT` seconds. A function inside
+    compiled code cannot be interrupted; `interrupter` says what happens then.
+
     Args:
         file: The controller's rendezvous file. Default: $HPCDIST_CONTROLLER, or else controller.json.
         weight: The client's relative share of each island's time, or its priority under the "priority" policy.

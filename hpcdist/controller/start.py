@@ -62,6 +62,14 @@ def run(
 
     In a job started by `hpcdist controller attach`, all ranks become hosts of a client that runs in another job.
 
+    A module-level function sees the host's global variables, and not those that `program` assigns. Lambdas and nested
+    functions are sent with their variables. Hosts keep an array for as long as the client refers to it. If a function
+    raises, every dependent result raises `HostError`, and unrelated work continues. The controller detects a killed job
+    immediately, and an unreachable node after 11 s.
+
+    On GPUs, functions get CuPy arrays, but shapes are inferred with NumPy. A function that calls CuPy itself therefore
+    needs `like=`; calls such as `np.zeros_like(x)` serve both libraries. Transfers are staged through host memory.
+
     Args:
         program: Function that is called on rank 0 with a `Client`.
         islands: Number of islands. This job's hosts are split into that many contiguous groups of near-equal size. If

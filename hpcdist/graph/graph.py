@@ -111,6 +111,14 @@ class Graph:
     Build the graph with `input`, `compute`, `move` and `keep`. Then bind it to a communicator with
     `hpcdist.plan_graph`, or lower it to per-rank programs with `hpcdist.graph.lower.lower`.
 
+    `input` takes a `Form`, which adds a row shape and a dtype to a layout: `Form(Layout.sharded(64, [0, 1]), (128,))`
+    is a 64 x 128 float32 array on two devices. A function's output is complete before any of it is sent. The only
+    reduction is a sum, and a move cannot produce `Layout.summands`.
+
+    To predict the time and the critical path, pass each rank's lowered program and a cost model to
+    `hpcdist.simulate.virtual_time.simulate`. A plan's `record` returns measured events in the same format. Render
+    either with `hpcdist.simulate.draw_timeline.draw` or `hpcdist.simulate.timeline.write_chrome_trace`.
+
     Args:
         name: The name of the graph, used in messages.
     """

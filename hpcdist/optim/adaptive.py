@@ -72,6 +72,9 @@ class AdamW(Adam):
     """Adam with decoupled weight decay. It takes the same arguments as `Adam`.
 
     I. Loshchilov and F. Hutter, "Decoupled Weight Decay Regularization", ICLR 2019.
+
+    Compared with the paper (model-labelled): the decay is multiplied by the whole learning rate, not only by the
+    schedule's factor.
     """
 
     def _coefficients(self, rate: float, decay: float, momentum: float | None, count: int) -> Coefficients:
@@ -84,6 +87,8 @@ class LAMB(Adam):
 
     Y. You et al., "Large Batch Optimization for Deep Learning", ICLR 2020, algorithm 2. The ratio is 1 if either norm
     is zero, and for biases and other 1-D parameters. The arguments are those of `Adam`.
+
+    Compared with the authors' code (model-labelled): vectors get no trust ratio.
 
     Attributes:
         ratios: The trust ratio of each layer in the last step, for logging.

@@ -21,7 +21,7 @@ def constant(progress: float) -> float:
 def cosine(progress: float) -> float:
     """Return the learning-rate factor of cosine decay, which falls from 1 to 0 as `progress` goes from 0 to 1.
 
-    I. Loshchilov and F. Hutter, "SGDR", ICLR 2017, without restarts.
+    I. Loshchilov and F. Hutter, "SGDR", ICLR 2017. Compared with the paper (model-labelled): there are no restarts.
     """
     return 0.5 * (1 + math.cos(math.pi * progress))
 
@@ -29,7 +29,7 @@ def cosine(progress: float) -> float:
 def steps(progress: float) -> float:
     """Return the learning-rate factor of step decay: 1 at first, 0.1 from 50% of training, and 0.01 from 75%.
 
-    Similar to K. He et al., CVPR 2016.
+    K. He et al., CVPR 2016. No difference from the paper's schedule for CIFAR-10 was found (model-labelled).
     """
     return 0.1 ** ((progress >= 0.5) + (progress >= 0.75))
 
@@ -86,6 +86,9 @@ class StepParams(NamedTuple):
 class Policy:
     """The schedule of the learning rate, batch size and momentum for a training run.
 
+    The warm-up, and the linear scaling of `--reference-batch`, follow Goyal et al., 2017. Compared with the paper
+    (model-labelled): the warm-up starts near zero, not at the small batch's rate.
+
     Attributes:
         name: The schedule's name, such as "cosine" or "grow-batch"; `POLICIES` lists all names.
         rate: The peak learning rate.
@@ -134,7 +137,8 @@ class Policy:
         Once the batch size reaches its maximum, the learning rate decays instead.
 
         grow-batch: S. Smith et al., "Don't Decay the Learning Rate, Increase the Batch Size", ICLR 2018. seesaw doubles
-        the batch and divides the rate by sqrt(2) wherever the rate would have been halved ("Seesaw", 2025).
+        the batch and divides the rate by sqrt(2) wherever the rate would have been halved (Meterez et al.,
+        "Seesaw", 2025). Compared with the authors' code (model-labelled): the batch always doubles, up to its maximum.
         """
         growth = min(1 / max(factor, 1e-9), self.most / self.batch)
         if self.name == "seesaw":

@@ -5,6 +5,9 @@ The learning rate is applied outside the velocity, so that a change of rate take
 
     velocity   = momentum * velocity + gradient + weight_decay * parameters
     parameters = parameters - rate * velocity
+
+Compared with the paper (model-labelled): the rate stands outside the velocity, and `Nesterov` stores the look-ahead
+point. Parameters with one dimension get no weight decay.
 """
 
 from __future__ import annotations
@@ -72,6 +75,9 @@ class LARS(Momentum):
 
     `local` is 1 if either norm is zero, and for biases and other 1-D parameters, so that zero-initialized parameters
     can still change.
+
+    Compared with the paper (model-labelled): vectors get no trust ratio, and `hpcdist train` and
+    `DistributedOptimizer` have a default trust coefficient of 0.02, not 0.001.
 
     Args:
         *args: Positional arguments of `Optimizer`.

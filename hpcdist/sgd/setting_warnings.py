@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from hpcdist.optim.layers import LayerRange
 
 HEAVY_BALL = {"sgd": 0.0, "momentum": 0.9, "nesterov": 0.9, "lars": 0.9, "rmsprop": 0.0}  # with their default momentum
-ONE_BIT_MOMENTUM = 0.7  # the most that tolerates the delay of error feedback; see docs/methods.md
+ONE_BIT_MOMENTUM = 0.7  # the most that tolerates the delay of error feedback; see docs/results.md
 
 
 def codec_momentum(optimizer: str, schedule: str, codec: str) -> float | None:

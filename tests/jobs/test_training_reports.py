@@ -1,4 +1,4 @@
-"""Run the benchmarks of docs/methods.md at tiny sizes. Their timings are not evaluated."""
+"""Run the benchmarks of the training methods at tiny sizes. Their timings are not evaluated."""
 
 import sys
 

@@ -77,7 +77,7 @@ bench-dropin: $(OUTSIDE)/.installed
 bench-backend: $(STAMP) $(TORCH)/.transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only calls,decoding,training --rounds 5
 
-# The tables of docs/methods.md.
+# The training methods in docs/results.md.
 METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \
     bench-imbalance bench-recovery bench-recipe bench-onebit
 .PHONY: bench-methods $(METHODS)

@@ -93,10 +93,13 @@ def test_the_index_of_the_job_scripts_is_complete():
     assert listed == {path.name for pattern in ("*.py", "*.sbatch") for path in (ROOT / "jobscripts").glob(pattern)}
 
 
-@pytest.mark.parametrize("name", ["results.md", "methods.md", "simulator.md"])
+@pytest.mark.parametrize("name", ["results.md", "simulator.md"])
 def test_each_report_is_cited_with_the_version_that_it_measured(name):
-    links = re.findall(r"\]\((\.\./results/.+?\.md)\)(.{0,20})", (ROOT / "docs" / name).read_text())
+    version = r"\d+\.\d+\.\d+(?:\.dev\d+)?"
+    [line] = re.findall(r"^Measured: (.*) with Open MPI", (ROOT / "docs/results.md").read_text(), re.MULTILINE)
+    links = re.findall(r"\]\((\.\./results/.+?\.md)\)", (ROOT / "docs" / name).read_text())
     assert links
-    for link, following in links:
-        for version in re.findall(r"hpcdist (\d+\.\d+\.\d+)", (ROOT / "docs" / link).read_text()):
-            assert version in following or link.endswith("README.md"), link
+    for link in links:
+        measured = re.findall(f"hpcdist ({version})", (ROOT / "docs" / link).read_text())
+        assert measured or link.endswith("README.md"), link
+        assert set(measured) <= set(re.findall(version, line)), link

@@ -26,6 +26,8 @@ def global_sum(comm: MPI.Comm, x: Any) -> float:
     order nor on how they are divided among the ranks. It is NaN if there is a NaN or infinities of both signs, and
     infinite if there is another infinity or the exact sum is out of range.
 
+    It is slower if neighbouring values differ by more than 49 binary orders of magnitude.
+
     Args:
         comm: An mpi4py intracommunicator.
         x: This rank's floats: an array of float64, float32, float16 or bfloat16, a list, or a number. Shapes and dtypes

@@ -1,4 +1,13 @@
-"""Expert parallelism for mixture-of-experts layers: routing, token dispatch and combine, and expert placement."""
+"""Expert parallelism for mixture-of-experts layers: routing, token dispatch and combine, and expert placement.
+
+`Router` chooses the experts, and `Dispatcher` moves the tokens. In the backward pass, `Batch.weight_gradient` and
+`Router.gradient` give the router's gradients. `hpcdist bench experts` compares the dispatcher with all-to-all
+exchanges.
+
+To balance the load, `rebias` updates the routing bias. `balance(..., apart=True)` computes a placement with replicas of
+busy experts, and `repair` adjusts one. `split` and `to_slots` assign tokens to the replicas. `migration` builds the
+graph that moves weights and optimizer state to a new placement. The losses stay the same up to rounding.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -4,6 +4,8 @@ Scores are sigmoids of the logits. The bias affects only which experts are selec
 unbiased scores (DeepSeek-AI, "DeepSeek-V3 Technical Report", 2024; L. Wang et al., "Auxiliary-loss-free load balancing
 strategy for mixture-of-experts", 2024). Inputs may be NumPy or CuPy arrays, and results have the same array type.
 The experts are always selected on the host, which copies one score per token and expert there.
+
+Compared with the paper (model-labelled): there is no balance loss for each sequence.
 """
 
 from __future__ import annotations

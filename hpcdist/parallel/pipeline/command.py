@@ -81,6 +81,8 @@ def show(schedule: str, stages: int, micro_batches: int, form: str, out: Path | 
     The output has one line per rank, listing its actions in order. 2F5 is the forward pass of micro-batch 5 on stage 2.
     B is a full backward pass, I the input gradient and W the weight gradient. Gaps are pipeline bubbles. The text and
     CSV formats assume that all actions take the same time; the timing options affect only the picture.
+
+    In a CSV file, stages and micro-batches are numbered from 0 without gaps.
     """
     order = _load(schedule, stages, micro_batches, form == "picture")
     if form == "picture":

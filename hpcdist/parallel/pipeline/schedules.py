@@ -3,6 +3,16 @@
 GPipe: Y. Huang et al., NeurIPS 2019. 1F1B with a flush, and interleaved 1F1B: D. Narayanan et al., SC 2021. ZB-H1 and
 ZB-H2: P. Qi et al., "Zero Bubble Pipeline Parallelism", ICLR 2024. ZBV: P. Qi et al., "Pipeline Parallelism with
 Controllable Memory", NeurIPS 2024. DualPipe: DeepSeek-AI, "DeepSeek-V3 Technical Report", 2024. DualPipeV: Sea AI Lab.
+
+Eager 1F1B: Zhuang et al., 2023. interleaved, interleaved-zb, zb-h1, zbv and dualpipev have the same order of actions as
+in `torch.distributed.pipelining`. The differences from the sources are model-labelled:
+
+- gpipe, against the paper: activations are not recomputed.
+- interleaved, against the paper: it also takes some numbers of micro-batches that the ranks do not divide.
+- zb-h1, zb-h2 and zbv, against the papers: there is no search for a schedule. Steps synchronize, so the optimizer needs
+  no rollback.
+- eager-1f1b, and dualpipe and dualpipev on two or more ranks, against the authors' code: none was found in the order of
+  the actions.
 """
 
 from __future__ import annotations

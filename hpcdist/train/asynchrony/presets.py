@@ -1,4 +1,27 @@
-"""Named synchronization presets for `hpcdist train --preset`. Each preset is only a set of `Rules` values."""
+"""Named synchronization presets for `hpcdist train --preset`. Each preset is only a set of `Rules` values.
+
+Each source is followed by hpcdist's differences from its paper or its code, which are model-labelled. Where neither is
+named, the entry only describes hpcdist.
+
+- server (Dean et al., 2012; paper): divides each gradient and the weight decay by the number of workers. No Adagrad.
+- ssp (Ho et al., 2013; code): workers get new parameters after every step, and keep no cache. Divides as server does.
+- staleness-aware (Zhang et al., 2016; paper): divides by the staleness or the number of workers, whichever is larger,
+  so its effective learning rate is lower.
+- backup-workers (Chen et al., 2016): a third of the workers are backups.
+- local-sgd (Lin et al., 2020; code): averages on a server, and has no synchronous first phase.
+- diloco (Douillard et al., 2023; paper): takes 12 steps with momentum. For the paper's settings, give `--optimizer
+  adamw --rules inner=1,rate=0.7,momentum=0.9,steps=500`.
+- streaming-diloco (Douillard et al., 2025; paper): the outer rate is 0.9, not 0.4, and `mix` is 0. Fragments are
+  contiguous, and there are no 4-bit floats.
+- decoupled-diloco (Douillard et al., 2026): merges one fragment, by a weighted mean, and less often than diloco.
+- fedavg (McMahan et al., 2017; paper): a client takes 5 steps with momentum, not epochs of plain SGD. Clients are
+  weighted by their sizes.
+
+With every preset, `--precision` applies only to the forward and backward passes. Buffers, such as BatchNorm statistics,
+are averaged and replace those of the workers; integer and bfloat16 buffers take the first worker's values. With
+`--device cuda`, a worker's weights and optimizer stay on its GPU, every update and reply passes through the host, and
+rank 0 evaluates on its GPU.
+"""
 
 from __future__ import annotations
 
