@@ -30,6 +30,8 @@ def global_sum(comm: MPI.Comm, x: Any) -> float:
     guarantee that for `A_local @ x`: use `(A_local * x).sum(1)`, which adds each row of a C-ordered matrix alike. A
     vector of sums needs one call per element.
 
+    It is slower if neighbouring values differ by more than 49 binary orders of magnitude.
+
     Args:
         comm: An mpi4py intracommunicator.
         x: This rank's floats: an array of float64, float32, float16 or bfloat16, a list, or a number. Shapes and dtypes
