@@ -43,60 +43,35 @@ plugins:
             show_source: false
 nav:
   - Overview: index.md
-  - Start:
-      - tutorial.md
-      - three-algorithms.md
-      - verify.md
-      - concepts.md
+  - tutorial.md
   - All-reduce:
+      - algorithms.md
+      - own-allreduce.md
       - collectives.md
       - gpu.md
-      - tuning.md
-      - training-study.md
-      - timeline.md
+      - measuring.md
   - Training:
       - own-loop.md
       - checkpoints.md
-      - run.md
-      - resuming.md
       - training.md
-      - own-models.md
-      - data.md
+      - models-and-data.md
   - Clusters:
-      - slurm.md
-      - sites.md
+      - clusters.md
       - jobscripts.md
-      - fault-tolerance.md
+      - failures.md
       - troubleshooting.md
-  - PyTorch:
-      - pytorch.md
-  - More ways to train:
-      - reproducibility.md
-      - compression.md
-      - pipelines.md
-      - experts.md
-      - asynchronous-training.md
   - Other tools:
-      - dropin.md
-      - analyze.md
-      - simulator.md
-      - virtual-hosts.md
-      - controller.md
-      - graphs.md
-      - replication.md
+      - existing-programs.md
+      - other-methods.md
+      - predicting.md
   - Reference:
+      - results.md
+      - limitations.md
       - command-line.md
-      - training-reference.md
-      - algorithms.md
       - formats.md
       - checkpoint-format.md
-      - limitations.md
-      - administrators.md
       - public-api.md
       - changelog.md
-  - Measurements:
-      - results.md
-      - methods.md
   - Development:
       - architecture.md
       - contributing.md

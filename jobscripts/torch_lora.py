@@ -1,4 +1,4 @@
-"""LoRA on the pretrained GPT-2, for `hpcdist train`; see docs/own-models.md for the command.
+"""LoRA on the pretrained GPT-2, for `hpcdist train`; see docs/models-and-data.md for the command.
 
 TEXT names a text file. BASE_DTYPE is the dtype of the frozen weights, and defaults to bfloat16.
 """

@@ -1,4 +1,4 @@
-"""ResNet-50 on a folder of JPEGs, for `hpcdist train`; see docs/own-models.md for the command.
+"""ResNet-50 on a folder of JPEGs, for `hpcdist train`; see docs/models-and-data.md for the command.
 
 IMAGES names a folder with train/CLASS/*.jpg and val/CLASS/*.jpg, as ImageNet has them. IMAGE_SIZE defaults to 224.
 """

@@ -1,4 +1,4 @@
-"""A U-Net (O. Ronneberger et al., 2015) that maps fields to fields, for `hpcdist train`; see docs/own-models.md.
+"""A U-Net (O. Ronneberger et al., 2015) that maps fields to fields, for `hpcdist train`; see docs/models-and-data.md.
 
 python jobscripts/torch_unet.py fields.h5
 

@@ -31,7 +31,7 @@ def _problem_with(name: str, tensor: torch.Tensor) -> str | None:
     if not tensor.is_cpu:
         return (
             f"{name} is not in host memory; Distributed supports only CPU models. On GPUs, use PyTorch's DDP "
-            '(DistributedDataParallel) on the backend "hpcdist", with hpcdist.Run: see docs/run.md'
+            '(DistributedDataParallel) on the backend "hpcdist", with hpcdist.Run: see docs/own-loop.md'
         )
     if torch.nn.parameter.is_lazy(tensor):
         return f"{name} is not initialized yet; run one forward pass before you create Distributed"

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import h5py
 import numpy as np
@@ -38,9 +38,6 @@ from hpcdist.data.header import Description, Header, format_of, read_attribute, 
 from hpcdist.data.sample_source import SPLITS, VALIDATION, DataError
 from hpcdist.data.unwritten import refuse_unwritten
 from hpcdist.util.storage import exists, patiently, stamp
-
-if TYPE_CHECKING:
-    pass
 
 T = TypeVar("T")
 

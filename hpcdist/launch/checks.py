@@ -48,6 +48,6 @@ def hidden_site_library(loaded: str, environment: Mapping[str, str]) -> tuple[st
         return None
     owner = f"the {wheel} wheel" if wheel else "the conda environment"
     finding = f"mpi4py loads the MPI of {owner}, which hides {site}"
-    rebuild = "remove conda's MPI and mpi4py, and build mpi4py with the site's mpicc (see docs/sites.md)"
+    rebuild = "remove conda's MPI and mpi4py, and build mpi4py with the site's mpicc (see docs/clusters.md)"
     remedy = f"run `pip uninstall {wheel}`, or set MPI4PY_LIBMPI={site}" if wheel else rebuild
     return finding, "that build may not use the fast network or the GPUs", remedy

@@ -12,7 +12,7 @@ Library = Nccl | MpiLibrary
 LIBRARIES = NCCL, MPI = Nccl.name, MpiLibrary.name
 MAX_RANKS = 1 << 17
 
-# Summaries of docs/simulator.md. `hpcdist bench accuracy` computes the figures.
+# Summaries of docs/predicting.md. `hpcdist bench accuracy` computes the figures.
 EXPECTED_ERROR = {
     NCCL: "about 10 % from 64 MiB up and 25 % below; a factor of 2 or more if the topology's latency is wrong",
     MPI: "a factor of 2; real MPI libraries are up to 30 times slower at sizes for which they choose badly",

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from hpcdist.errors import SettingError
 from hpcdist.train.settings.config import flag
 from hpcdist.util.host import interfaces
 from hpcdist.util.host.mounts import mount_of
-
-if TYPE_CHECKING:
-    pass
 
 
 def check_back_end_unused(back_end: str, paths: dict[str, Path]) -> None:

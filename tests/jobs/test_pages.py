@@ -6,11 +6,8 @@ from support.pages import PAGES, ROOT, blocks, check, commands, prepare, program
 pytestmark = [pytest.mark.long, pytest.mark.limit(600)]
 
 TESTED_ELSEWHERE = ("checkpoint-format.md",)  # its examples need a checkpoint: see test_checkpoint_format_page.py
-SIDE_TOOLS = (
-    *("analyze", "asynchronous-training", "controller", "experts", "graphs", "pipelines", "replication"),
-    *("compression", "methods", "reproducibility", "results", "simulator"),
-)
-FIRST_PAGES = ("README", "tutorial", "tuning")
+SIDE_TOOLS = ("other-methods", "predicting", "results")
+FIRST_PAGES = ("README", "tutorial", "measuring")
 README = ROOT / "README.md"
 
 

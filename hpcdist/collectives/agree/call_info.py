@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcdist import algorithms
 from hpcdist.algorithms.table import family_of
@@ -16,9 +16,6 @@ from hpcdist.schedule.hierarchy import Domains, Hierarchy, hierarchy_of
 from hpcdist.transport.members import Members
 from hpcdist.transport.shared_memory import SharedPlace, place_of
 from hpcdist.util.notes import log_once
-
-if TYPE_CHECKING:
-    pass
 
 Places = tuple[
     SharedPlace | None, SharedPlace | None

@@ -1,4 +1,4 @@
-"""`hpcdist.Run`, which makes a user's own training loop resumable. See docs/run.md.
+"""`hpcdist.Run`, which makes a user's own training loop resumable. See docs/own-loop.md.
 
 Modules, from the user's loop downwards. Those named `torch_*` are imported only if the program has imported PyTorch.
     run: The public class.

@@ -5,7 +5,7 @@
     hpcdist cluster down
 
 Each virtual host has its own host name, network stack and process IDs. The hosts are connected by a virtual switch,
-whose namespaces also serve as the head node. docs/virtual-hosts.md describes what the network does and does not model.
+whose namespaces also serve as the head node. docs/clusters.md describes what the network does and does not model.
 
 Modules:
     plan: Describes the network and generates the `ip` and `tc` commands that build it.

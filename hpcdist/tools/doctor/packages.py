@@ -34,7 +34,7 @@ def judge(folders: Sequence[str], importable: Sequence[str], own: Sequence[str])
             for _, other, hidden in _installed(name, folders):
                 if hidden.parent != metadata.parent and release_of(other) >= release_of(oldest):
                     risk = "the site's build may be the only one that suits its MPI, parallel HDF5, BLAS or GPUs"
-                    remedy = f"run `pip uninstall {package}`, and install hpcdist as docs/sites.md shows"
+                    remedy = f"run `pip uninstall {package}`, and install hpcdist as docs/clusters.md shows"
                     yield Finding(WARN, name, f"{found} hides {other} in {hidden.parent}", risk, remedy)
                     break
 

@@ -260,7 +260,7 @@ class WeightGate:
     def _close(self, reason: str) -> None:
         self._is_open = False
         note = f"each forward pass waits for the whole all-gather of the weights, because {reason}"
-        self._warnings.append(f"{note}; see docs/training-reference.md#overlapped-all-gathers")
+        self._warnings.append(f"{note}; see docs/training.md#overlapping-communication")
 
     def watch_storages(self, weights: Iterable[Tensor]) -> None:
         """Note the tensors that the parameters will be bound to, while nothing else refers to their storages."""

@@ -21,7 +21,7 @@ from hpcdist.device.overlaps import at_address, tied_pairs
 from hpcdist.util.sizes import abridged
 from hpcdist.util.user_code import seed_generators
 
-USE_DDP = "keep your own loop, with DDP and hpcdist.Run (docs/run.md)"
+USE_DDP = "keep your own loop, with DDP and hpcdist.Run (docs/own-loop.md)"
 DEPTH = 3  # of the containers and unregistered modules in which tensors are looked for
 HOOK_SCALE = 2.0**20  # a factor on a gradient that does not round, and that no clipping would pass
 UNFROZEN = (
