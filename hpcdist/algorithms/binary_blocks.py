@@ -79,14 +79,13 @@ def binary_blocks(size: int) -> Schedule:
     It works best when `size` is a sum of a few adjacent powers of two (12 = 8 + 4). Many small blocks add bytes (31 =
     16+8+4+2+1). A small block next to a large one adds messages (33 = 32 + 1: one rank sends to 32).
 
-    With two blocks, of which the larger has b ranks, the busiest rank sends (2 - 1 / b) nbytes. On 3, 5, 6 and 7 hosts,
-    it can thus reach 89, 91, 95 and 86 % of the ring's bandwidth. To approach that with two blocks, sums of large host
-    arrays run in four overlapping pieces between hosts, with the same bits.
+    With two blocks, of which the larger has b ranks, the busiest rank sends (2 - 1 / b) nbytes, and with more blocks
+    2 nbytes. That limits the algorithm to 89, 91, 95 and 86 % of the ring's bandwidth on 3, 5, 6 and 7 hosts. To
+    approach this bound with two blocks, sums of large host arrays run in four overlapping pieces between hosts, with
+    the same bits.
 
     Steps: 2 t(largest), see `scatter_reduce`. Bytes sent per rank: at most 2 nbytes.
     Source: Rabenseifner, Optimization of collective reduction operations, ICCS 2004; Gloo's description of it.
-
-    Plans overlap the pieces of different blocks.
     """
     return then(scatter_reduce(size), all_gather(size), "binary_blocks")
 

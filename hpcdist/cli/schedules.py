@@ -148,8 +148,8 @@ def show(algorithm: str, ranks: int, ranks_per_node: int | None, topology: str |
     marked and the exit code is 1. For mpi4py code, give explicit:FILE.py:FUNCTION, or a name such as explicit:ring.
     With compiled: in place of explicit:, these are the steps that a plan runs.
 
-    The command knows no racks; to see two levels of the algorithm racks, give nodes with --topology. Like `hpcdist
-    verify`, it builds only one of the forms that the algorithm shared takes in a job.
+    For the algorithm `racks`, the nodes of --topology count as racks. Like `hpcdist verify`, this command builds only
+    one of the forms that `shared` takes in a job.
     """
     nodes = _topology(ranks, ranks_per_node, topology)
     if custom.is_code(algorithm):

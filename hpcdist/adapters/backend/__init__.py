@@ -14,7 +14,7 @@ setting HPCDIST_DROPIN=torch, and under an MPI launcher it overrides the script'
 collective across nodes starts with a small all-reduce that checks that all ranks make the same call. Without the C
 extension or shared memory, Gloo then carries everything.
 
-Options: the "algorithm" "reproducible" applies to all dense reductions, and "selection" defaults to HPCDIST_SELECTION.
+Options: the algorithm "reproducible" covers all dense reductions. The key "selection" defaults to HPCDIST_SELECTION.
 `pg_options={"through_host": True}` copies CUDA tensors through host memory, so that the ranks of a call may pass
 tensors on different kinds of devices. `send`, `recv`, sparse tensors and a process without CuPy always copy in that
 way. With "cpu:hpcdist,cuda:nccl", `pg_options` go to NCCL, and hpcdist's calls report neither `is_completed()` nor the

@@ -2,7 +2,7 @@
 
 Collectives within a node run on hpcdist's engine in shared memory. Gloo carries the rest.
 
-This link has only the algorithms `auto` and `reproducible`, and ignores selection tables. It has no `uint64` reduction
+This link has only the algorithms `auto` and `reproducible`, and uses no selection table. It has no `uint64` reduction
 or complex product across nodes. Point-to-point messages have Gloo's limits: they complete only in `wait()`, `abort()`
 does not end them, and one that is too long ends the process.
 """

@@ -1,6 +1,6 @@
 """Choose the interpreter of device graphs. The compiled one must first pass a small all-reduce on the communicator.
 
-Both send the same messages, so the ranks need not agree on a forced choice. Both give the same bits.
+Both send the same messages and give the same bits, so the ranks need not agree on a forced choice.
 A waiting rank polls without sleeping, unless ranks share cores.
 """
 
