@@ -126,7 +126,7 @@ class Run:
     def values(self) -> Values:
         """This rank's sums, scores and counters, which are saved with the run: a dict that also takes attributes.
 
-        For an object that each epoch creates, set `run.values.meter = vars(meter)`. Pickle other objects first.
+        For an object that each epoch creates, set `run.values.meter = vars(meter)`. Pickle what a `Store` cannot save.
         """
         return self._values
 
@@ -180,11 +180,11 @@ class Run:
         may need a second line, directly above that loop. If the checkpoint lacks a variable that the loop had changed,
         as an older one may, this warns and returns `initial`.
 
-        The run reads the script's source to find the variables that need this line. Their value can reach a part, a
-        written model or a branch that does more than log, or it chooses among models, or chooses a file to load, copy
-        or delete. Lists and sums that are only logged start anew. The check follows your own functions and methods,
-        but not lambdas, libraries or a second name for a list or a dict. It recognises a library's logging calls by
-        their names. Without source, as under `python -c`, it refuses nothing.
+        The run reads the script's source to find the variables that need this line. A variable needs it if its value
+        can reach a part, a written model or a branch that does more than log. So does one that chooses among models, or
+        chooses a file to load, copy or delete. Lists and sums that are only logged start anew. The check follows your
+        own functions and methods, but not lambdas, libraries or a second name for a list or a dict. It recognises a
+        library's logging calls by their names. Without source, as under `python -c`, it refuses nothing.
 
         Example:
             best = run.restored("best", best)

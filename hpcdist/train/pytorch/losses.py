@@ -11,7 +11,7 @@ predicts the first token.
 For a user's loss, the denominator comes from its call of `cross_entropy`, `nll_loss`, `mse_loss`, `l1_loss`,
 `smooth_l1_loss`, `huber_loss` or `binary_cross_entropy` (also with logits), with its `ignore_index` and class weights.
 A batch for which the code skips its usual call and returns 0 has no weight. With `--preset`, each worker takes its own
-mean. With `--codec`, compression starts only after the backward pass, when the number of targets is known.
+mean.
 """
 
 from __future__ import annotations
