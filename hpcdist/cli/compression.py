@@ -44,7 +44,8 @@ def compression(nbytes: int, link: int, ranks: int | None) -> None:
 
     Runs a gradient all-reduce on this machine with and without each codec to measure its CPU time, then adds the
     calculated transfer time of the payload. A codec is faster than no compression on links slower than its "break-even"
-    bandwidth. A size that does not fit in this machine's memory is refused.
+    bandwidth, which comes out too low if ranks share cores. A size that does not fit in this machine's memory is
+    refused.
     """
     if not started(os.environ):
         ranks = ranks or max(2, len(os.sched_getaffinity(0)))
