@@ -22,7 +22,7 @@ def command(out: Path) -> None:
     """Write the Markdown of each report in a directory again, from its JSON file."""
     files = sorted(out.glob("*.json"))
     if not files:
-        raise click.ClickException(f"{out} has no report; run a benchmark with this --out first")
+        raise click.ClickException(f"{out} has no report's JSON file; run a benchmark with this --out first")
     for file in files:
         Stored.read(file).write_page(file.with_suffix(".md"))
         click.echo(f"wrote {file.with_suffix('.md')}", err=True)

@@ -106,7 +106,8 @@ def rows_of(
         rows = stack.enter_context((folder / "rows").open("a+"))
         log = stack.enter_context((folder / "log").open("w"))
         processes = [
-            each.start(log) for each in (launch or LocalMachine().ranks)(peer, ranks, ["-m", __name__, str(folder)])
+            each.start(log, is_tied=True)
+            for each in (launch or LocalMachine().ranks)(peer, ranks, ["-m", __name__, str(folder)])
         ]
         stack.callback(terminate, processes)
         unread = ""

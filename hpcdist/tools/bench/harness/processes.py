@@ -9,10 +9,13 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT, Popen, TimeoutExpired
 from time import monotonic, sleep
 from typing import IO, Any
+
+from hpcdist.launch.supervisor import end_with_parent
 
 Stream = IO[Any] | int | None  # as in `Popen`; None inherits the stream of this process
 
@@ -34,8 +37,13 @@ class Process:
     variables: dict[str, str] = field(default_factory=dict)
     folder: Path | None = None
 
-    def start(self, stdout: Stream = DEVNULL, stderr: Stream = STDOUT, stdin: Stream = DEVNULL) -> Popen[bytes]:
-        """Start the command in a session of its own, so that `terminate` also reaches its children."""
+    def start(
+        self, stdout: Stream = DEVNULL, stderr: Stream = STDOUT, stdin: Stream = DEVNULL, is_tied: bool = False
+    ) -> Popen[bytes]:
+        """Start the command in a session of its own, so that `terminate` also reaches its children.
+
+        If it `is_tied`, the command gets SIGTERM when this thread ends, even by a kill.
+        """
         environment = os.environ | self.variables
         return Popen(
             self.argv,
@@ -45,6 +53,7 @@ class Process:
             cwd=self.folder,
             env=environment,
             start_new_session=True,
+            preexec_fn=partial(end_with_parent, os.getpid(), signal.SIGTERM) if is_tied else None,
         )
 
     @contextmanager

@@ -29,6 +29,9 @@ from hpcdist.util.signals import interrupt_on_termination
 Row = dict[str, Any]  # a `Figure`, a number or a text for each column
 ABOUT = "about"  # a row with only this key describes the machine or the software of its section
 PICTURE = "picture"  # one with only this key names an image in the report's folder
+EPILOG = """The report is saved after each row, and keeps earlier results for other numbers of ranks or hosts. The exit
+code is 1 if a job fails, is wrong or is interrupted. After a kill, remove any virtual hosts with `hpcdist cluster down
+--name benchPID`."""
 PAIRED = """The cases alternate in rounds, in a rotated and reversed order. A sample is the time of the slowest rank. A
 figure is the median over the rounds, with the 10th to 90th percentile in parentheses. Ratios are paired by round."""
 
@@ -120,7 +123,8 @@ class Report:
     Attributes:
         out: That folder.
         stored: The report, with the sections of earlier commands.
-        has_failed: Whether a section of this command is incomplete.
+        has_measured: Whether this command has begun a section.
+        has_failed: Whether one of those is incomplete.
     """
 
     def __init__(self, out: Path, name: str, title: str, method: str) -> None:
@@ -128,13 +132,14 @@ class Report:
         self.page = out / f"{name}.md"
         self._json = out / f"{name}.json"
         self.stored = Stored(title, method, Stored.read(self._json).sections if self._json.exists() else {})
-        self.has_failed = False
+        self.has_measured = self.has_failed = False
 
     def add(self, name: str, rows: Iterable[Row]) -> list[Row]:
         """Replace the section `name` by `rows`, and return those that were measured before any job failed."""
         click.echo(f"{name} ...", err=True)
         section = Section(shlex.join(["hpcdist", *sys.argv[1:]]), [now(), code_version()], [], "it was interrupted")
         self.stored.sections[name] = section
+        self.has_measured = True
         try:
             for row in rows:
                 if [*row] == [ABOUT]:
@@ -161,7 +166,7 @@ def benchmark(name: str, folder: str, title: str, method: str) -> Callable[[Call
     """Make a function of a `Report` and of its click options a subcommand, which writes NAME.md in results/`folder`."""
 
     def decorate(measure: Callable[..., None]) -> click.Command:
-        @click.command(epilog="A section replaces its earlier results. The exit code is 1 if a job fails or is wrong.")
+        @click.command(epilog=EPILOG)
         @click.option(
             "--out",
             type=click.Path(file_okay=False, path_type=Path),
@@ -171,9 +176,13 @@ def benchmark(name: str, folder: str, title: str, method: str) -> Callable[[Call
         @wraps(measure)
         def command(out: Path, **options: Any) -> None:
             report = reported(OSError, ValueError)(Report)(out, name, title, method)
-            with interrupt_on_termination():
-                measure(report, **options)
-            report.save()
+            try:
+                with interrupt_on_termination():
+                    measure(report, **options)
+            except KeyboardInterrupt:
+                raise click.ClickException(f"interrupted; {report.page} has the rows so far") from None
+            if not report.has_measured:
+                raise click.UsageError("there is nothing to measure; give a number of ranks or hosts other than 0")
             click.echo(f"wrote {report.page}", err=True)
             sys.exit(int(report.has_failed))
 

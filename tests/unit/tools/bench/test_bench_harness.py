@@ -125,3 +125,9 @@ def test_a_library_that_cannot_be_imported_is_reported_with_its_error(tmp_path):
     python.chmod(0o755)
     with pytest.raises(peers.PeerUnavailable, match="cannot load the library: no module named torch"):
         peers.peer_of(GLOO, python)
+
+
+def test_a_benchmark_without_any_job_fails(tmp_path):
+    done = CliRunner().invoke(main, ["bench", "overlap", "--ranks", "0", "--out", str(tmp_path)])
+    assert done.exit_code == 2
+    assert "there is nothing to measure" in done.output
