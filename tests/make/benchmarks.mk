@@ -31,8 +31,10 @@ $(TORCH)/.transformers: $(TORCH)/.installed
 	$(TORCH)/bin/python $(PIP) transformers
 	touch $@
 
+BENCH_CALLS = $(HPCDIST) bench calls --environments $(BENCH) --torch $(TORCH)/bin/python
 bench-calls: $(STAMP) bench-peers traffic-control
-	$(HPCDIST) bench calls --environments $(BENCH) --torch $(TORCH)/bin/python
+	$(BENCH_CALLS) --hosts 0 --seconds 60
+	$(BENCH_CALLS) --ranks 0 --hosts 6 --rounds 5 --seconds 100
 
 bench-algorithms: $(STAMP) traffic-control
 	$(HPCDIST) bench algorithms

@@ -24,7 +24,7 @@ def paths(start, names):
 SAMPLED_FILES = (
     # The side tools, and the other ways to train.
     *paths("unit/", "tools/ controller/ faults/ graph/ parallel/ simulate/ train/asynchrony/"),
-    *paths("jobs/test_", "attached_jobs bench_node controller_cancellation controller_service doctor_faults"),
+    *paths("jobs/test_", "attached_jobs bench_jobs controller_cancellation controller_service doctor_faults"),
     *paths("jobs/test_", "dropin_launcher dropin_regressions export generated_programs islands"),
     *paths("jobs/crash/test_", "killed_replicas killed_workers lost_ranks"),
     *paths("mpi/test_", "asynchronous codecs combined_features controller controller_programs dropin dropin_routing"),

@@ -54,7 +54,6 @@ def test_an_oversized_request_is_refused_in_one_line(command, message, tmp_path,
         ("run -n 2 --restarts 1 --host-timeout nan -- true", "not a finite number"),
         ("doctor --timeout nan", "not a finite number"),
         ("pipeline predict --forward nan", "not a finite number"),
-        ("bench mesh --racks 2 --ranks 0", "--rack-rate is required"),
     ],
 )
 def test_an_impossible_value_is_refused(command, message, tmp_path, monkeypatch):
