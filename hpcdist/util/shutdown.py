@@ -19,7 +19,7 @@ from types import ModuleType
 logger = logging.getLogger(__name__)
 
 # Standard modules hold the program's objects, so only those are kept that functions such as `pickle.dumps` import.
-PACKAGES = ("hpcdist", "numpy", "msgspec", "webencodings", "array", "atexit", "builtins", "copyreg", "re")
+PACKAGES = ("hpcdist", "numpy", "msgspec", "webencodings", "array", "atexit", "builtins", "copyreg", "re", "typing")
 
 _MODULES: dict[str, ModuleType] = {}
 

@@ -17,10 +17,10 @@ world = MPI.COMM_WORLD
 ALWAYS = ("-m", "hpcdist.dropin", "--always")
 
 
-def check(program, *launcher):
+def check(program, *launcher, env=CLEAN):
     """Run a program on two ranks. Each must print "right", and nothing else."""
     command = [*COMMAND, "run", "-n", "2", "--", sys.executable, *launcher, "-c", BEGIN + program]
-    done = subprocess.run(command, env=CLEAN, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert (done.returncode, done.stdout.count("right"), done.stderr) == (0, 2, ""), done.stderr
 
 
@@ -28,7 +28,14 @@ def check(program, *launcher):
 @pytest.mark.compiled
 @pytest.mark.parametrize("is_first", [True, False], ids=["first call", "later call"])
 @pytest.mark.parametrize("is_own", [True, False], ids=["hpcdist", "drop-in"])
-def test_calls_work_in_del_at_shutdown(is_own, is_first):
+@pytest.mark.parametrize("has_table", [False, True], ids=["no table", "table"])
+def test_calls_work_in_del_at_shutdown(is_own, is_first, has_table, tmp_path):
+    table = tmp_path / "table.json"
+    choose = [{"max_bytes": None, "algorithm": "ring", "segment_nbytes": None}]
+    rule = {"collective": "allreduce", "size": 2, "nodes": 1, "choose": choose}
+    rules = [rule | {"dtype": dtype} for dtype in ("int32", "float64")]
+    table.write_text(json.dumps({"hpcdist_selection": 2, "rules": rules}))
+    variables = {"HPCDIST_SELECTION": str(table)} if has_table else {}
     program = f"""
 from hpcdist import allreduce
 def total(comm, x):
@@ -42,7 +49,7 @@ class Late:
 late = Late()
 {"" if is_first else "total(world, np.ones(1))"}
 """
-    check(program, *(() if is_own else ALWAYS))
+    check(program, *(() if is_own else ALWAYS), env=CLEAN | variables)
 
 
 @pytest.mark.parametrize("is_own", [True, False], ids=["hpcdist", "drop-in"])

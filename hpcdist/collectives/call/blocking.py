@@ -16,6 +16,8 @@ the first path, C reads the array objects itself, because doing so in Python tak
 
 from __future__ import annotations
 
+import importlib
+import os
 import sys
 from collections.abc import Callable, Hashable, Sequence
 from functools import cached_property, partial
@@ -39,7 +41,7 @@ from hpcdist.collectives.agree.arguments import (
 from hpcdist.collectives.agree.call_info import is_shared, why_not_bounced, without_order
 from hpcdist.collectives.agree.signature import Signature, compare, operator_name
 from hpcdist.collectives.call.size_classes import CallKind, SizeClass, SizeClasses
-from hpcdist.collectives.choose.auto import Table, load_selection
+from hpcdist.collectives.choose.auto import ENVIRONMENT, Table, load_selection
 from hpcdist.collectives.run.averaged import host_conversions
 from hpcdist.collectives.run.host.arguments import DONE, MISMATCH, REFUSED, Entry, RunArguments
 from hpcdist.collectives.run.host.banks import BANK_NBYTES, Banks, buffer_nbytes
@@ -67,6 +69,10 @@ if TYPE_CHECKING:
     from hpcdist.collectives.call.device_calls import DeviceCalls
     from hpcdist.collectives.call.plan_cache import PlanCache
     from hpcdist.transport.mpi import MpiTransport
+
+if os.environ.get(ENVIRONMENT):  # the first call may come from a `__del__` at shutdown, when Python loads nothing
+    for _module in ("hpcdist.collectives.choose.table_checks", "hpcdist.collectives.choose.table", "webencodings"):
+        importlib.import_module(_module)
 
 MAX_PROGRAMS = 1024  # per communicator; a rank that exceeds this drops them all
 MAX_FORMS = 64  # likewise
