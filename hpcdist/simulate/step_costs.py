@@ -134,11 +134,10 @@ def step_costs(schedule: Schedule, network: Network, rates: Floats, ranks: Ints 
         load[links] += count * on_links
         sent[senders] += count * by_sender
         remote[through_nics] += count * messages
-        along = np.mean if count > 1 else np.max  # in a ring, a chunk crosses every link in turn
+        # In a ring, a chunk crosses every link in turn.
+        along = [values.mean() if count > 1 else values.max() for values in (crosses, latency)]
         largest = on_links / rates[links], by_sender, _sums(dst, share, rows.reduce)[1], _sums(src, 1.0, src < size)[1]
-        table.append(
-            (count, *(values.max(initial=0.0) for values in (*largest, messages)), along(crosses), along(latency))
-        )
+        table.append((count, *(values.max(initial=0.0) for values in (*largest, messages)), *along))
     busy = np.divide(load, rates, out=np.zeros_like(load), where=load > 0)
     worst = int(busy.argmax())
     names = (network.kind_of(worst).name, network.name_of(worst)) if busy[worst] else ("none", "")

@@ -38,6 +38,7 @@ DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may d
 DEADLOCK_POLL_SECONDS = 1.0
 MAX_POLLS_BETWEEN_SEARCHES = 16  # for a deadlock, while a wait lasts
 _DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
+_ALLOCATIONS_COLLECT = sys.version_info < (3, 12)
 _COLLECTOR_LOCK = threading.RLock()  # keeps one thread from enabling the garbage collector under another
 
 
@@ -45,7 +46,7 @@ _COLLECTOR_LOCK = threading.RLock()  # keeps one thread from enabling the garbag
 def no_garbage_collection() -> Iterator[None]:
     """Pause the collector for a short call into C, where on Python 3.11 any allocation can start a collection."""
     with contextlib.nullcontext() if sys.is_finalizing() else _COLLECTOR_LOCK:  # at exit, its holder never runs again
-        if sys.version_info >= (3, 12) or not gc.isenabled():
+        if not (_ALLOCATIONS_COLLECT and gc.isenabled()):
             yield
             return
         gc.disable()

@@ -87,7 +87,7 @@ class Traced(np.ndarray):
         """See `np.ndarray.flatten`."""
         return self.copy().ravel(order)
 
-    @property
+    @property  # type: ignore[misc]
     def flat(self) -> Any:
         """See `np.ndarray.flat`."""
         return self.ravel() if self.flags.c_contiguous else refuse("uses `flat` on a strided array")

@@ -571,7 +571,7 @@ def _generator_state(value: Any) -> bytes | None:
     if isinstance(value, np.random.Generator):
         return repr(value.bit_generator.state).encode()
     if isinstance(value, np.random.RandomState):
-        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()  # type: ignore[index]
+        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()
     if type(value) is random.Random:
         return repr(value.getstate()).encode()
     is_torch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)

@@ -102,7 +102,7 @@ def all_to_all(comm: MPI.Intracomm, regroups: bool) -> Exchange:
         sent_counts = (WIDTH * np.diff(np.cumsum([0, *counts[comm.rank]])[ends])).tolist()
         received_counts = (WIDTH * counts[:, own].sum(axis=1)).tolist()
         sent = np.take(tokens.x, order // TOP_K, axis=0, out=outgoing(len(order)), mode="clip")
-        inputs = received = incoming(counts[:, own].sum())
+        inputs = received = incoming(int(counts[:, own].sum()))
         comm.Alltoallv([sent, sent_counts], [received, received_counts])
         experts = np.tile(np.arange(EXPERTS)[own], comm.size).repeat(counts[:, own].reshape(-1))
         if regroups:
