@@ -141,18 +141,6 @@ def set_seeds(python: int, numpy: int, torch: int) -> None:
         _seed_torch()
 
 
-def generator_states() -> list[Any]:
-    """Return a value that changes whenever one of the generators of `seed_generators` is used."""
-    import pickle
-    import random
-
-    states = [random.getstate(), pickle.dumps(np.random.get_state(legacy=False))]  # noqa: NPY002, as in `set_seeds`
-    if torch := sys.modules.get("torch"):
-        on_gpus = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []
-        states += [state.numpy().tobytes() for state in (torch.get_rng_state(), *on_gpus)]
-    return states
-
-
 def _seed_torch() -> None:
     torch = sys.modules["torch"]
     torch.default_generator.manual_seed(_torch_seed[0])
