@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from hpcdist.device.paths import PEER
@@ -53,12 +53,15 @@ def completed(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[st
     return {**defaults, **BEFORE_INTRODUCTION, **current_keys(stored)}
 
 
-def ignored_keys(document: Mapping[str, Any], file: object) -> list[str]:
-    """Return a warning for each key of a config file that asks for methods that no longer exist."""
+def ignored_keys(document: Mapping[str, Any], enabled: Collection[str], file: object) -> list[str]:
+    """Return a warning for each key of a config file that asks for methods that no longer exist.
+
+    `enabled` names the settings that are true in `document`, in any table and spelling.
+    """
     warnings = [
         f"warning: {name} in {file} is ignored; the run uses the present methods"
         for name in (OLD_ARITHMETIC, OLD_METHODS)
-        if document.get(name)
+        if name in enabled
     ]
     if "momentum" in _ignored_in_file(document):
         warnings.append(f"warning: momentum in {file} is ignored, as by the release that wrote it; --momentum applies")

@@ -247,3 +247,23 @@ def test_a_fallback_yields_to_a_given_or_stored_setting_that_excludes_it(tmp_pat
     (tmp_path / "config.toml").write_text(Config(preset="diloco").to_toml())
     (tmp_path / "log.csv").touch()
     assert missing_settings(fallbacks, {"out": str(tmp_path), "resume": "auto"}) == {"checkpoint_every": 500}
+
+
+@pytest.mark.parametrize(
+    ("lines", "warns"),
+    [
+        ("reading-rules = 3", False),
+        ("legacy-methods = false", False),
+        ("[data]\nreading_rules = 3", False),
+        ("legacy_methods = true", True),
+        ("legacy-methods = true", True),
+        ("[training]\nlegacy-methods = true", True),
+        ("[legacy]\nmethods = true", True),
+    ],
+)
+def test_a_retired_key_may_stay_in_any_spelling(tmp_path: Path, lines: str, warns: bool) -> None:
+    file = tmp_path / "config.toml"
+    file.write_text(f"batch = 8\n{lines}\n")
+    assert config_file.read(file) == {"batch": 8}
+    warning = f"warning: legacy_methods in {file} is ignored; the run uses the present methods"
+    assert config_file.ignored(file) == ([warning] if warns else [])
