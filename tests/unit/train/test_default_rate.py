@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from support.training import summary
@@ -26,3 +27,11 @@ def test_a_stable_regression_keeps_the_default(folder):
     x = np.random.default_rng(0).normal(size=(400, 30)) / 4
     np.savez("t.npz", x=x, y=x.sum(1))
     assert "diverged" not in str(hpcdist("train --data t.npz"))
+
+
+def test_the_refusal_of_array_targets_names_the_data_set(folder):
+    x = np.random.default_rng(0).normal(size=(400, 4))
+    with h5py.File("t.h5", "w") as file:
+        file["train/x"], file["test/x"] = x[:300], x[300:]
+        file["train/y"], file["test/y"] = x[:300, :2], x[300:, :2]
+    assert "the targets of t.h5 are arrays" in " ".join(hpcdist("train --data t.h5", code=1).split())
