@@ -1,7 +1,7 @@
 """Refuse an HDF5 file whose writer has not finished. HDF5 reads the rest as fill values, without an error.
 
 Missing chunks and unmapped parts of a virtual dataset are recorded in the file. A contiguous array has no such record,
-so the evidence is a hole in the file, or a long tail of zeros. Some file systems and copying tools also turn written
+so the evidence is a hole in the file, or a long run of zeros. Some file systems and copying tools also turn written
 zeros into holes, so only those count that a few blank samples or sorted labels cannot explain.
 """
 
@@ -25,6 +25,8 @@ from hpcdist.util.paths import as_given
 LEAST_RUN = 16  # adjacent blank samples that can be evidence
 HOLE_SHARE = 0.01  # of the samples, from which a hole counts wherever it is
 TAIL_SHARE = 0.25  # of the samples, from which blank ones at the end count without a hole
+GAP_SHARE = 0.05  # of the samples, from which blank ones with blank labels count among shuffled samples
+CONTEXT = 1024  # samples before such a gap that show what the others are like
 BLOCK = 16 << 20  # bytes that are read at a time
 
 Box = list[range]  # the indices along each axis
@@ -41,6 +43,9 @@ def refuse_unwritten(x: h5py.Dataset, y: h5py.Dataset) -> None:
     with naming_errors(_name(x)):
         if _has_blank_tail(x, y):
             raise _refusal(x, "ends with many samples that are all zero, so they were never written")
+        if gap := _gap_among_shuffled(x, y):
+            finding = f"and its labels are all zero in rows {gap.start} to {gap[-1]}, so those were never written"
+            raise _refusal(x, finding)
 
 
 def _name(array: h5py.Dataset) -> str:
@@ -160,17 +165,21 @@ def _end_of_values(array: h5py.Dataset, rows: range) -> int:
         end -= len(block)
         if block.any():
             return end + 1 + int(np.flatnonzero(block.reshape(len(block), -1).any(1))[-1])
-        step = max(1, BLOCK // block[:1].nbytes)
+        step = max(1, min(LEAST_RUN * step, BLOCK // block[:1].nbytes))
     return end
+
+
+def _may_hide_zeros(array: h5py.Dataset, share: float) -> bool:
+    """Return whether only reading shows that this `share` of the rows is unwritten, and reading rows is cheap."""
+    if array.is_virtual or not _is_plain(array):
+        return False
+    # With chunks, a row may cost as much as the whole array.
+    return not array.chunks or (array.chunks[0] >= share * len(array) and array.nbytes <= BLOCK)
 
 
 def _has_blank_tail(x: h5py.Dataset, y: h5py.Dataset) -> bool:
     """Return whether varied samples are followed by many blank ones, which are not a class of their own."""
-    if y.shape != x.shape[:1] or x.size <= len(x) or not _is_plain(x) or _has_fill_value(x):
-        return False
-    if x.is_virtual or (x.chunks and x.chunks[0] < TAIL_SHARE * len(x)):  # sources or chunks would be missing
-        return False
-    if x.chunks and x.nbytes > BLOCK:  # a row may cost as much as the whole array
+    if not len(x) == len(y) == y.size < x.size or _has_fill_value(x) or not _may_hide_zeros(x, TAIL_SHARE):
         return False
     end = _end_of_values(x, range(len(x)))
     if end < LEAST_RUN or len(x) - end < max(LEAST_RUN, TAIL_SHARE * len(x)):
@@ -179,3 +188,36 @@ def _has_blank_tail(x: h5py.Dataset, y: h5py.Dataset) -> bool:
         return False
     before, after = np.unique(y[:end]), np.unique(y[end:])
     return len(after) > 1 or after[0] in before or len(before) == end
+
+
+def _gap_among_shuffled(x: h5py.Dataset, y: h5py.Dataset) -> range | None:
+    """Return many rows that are blank in `x` and `y`, and that the rows before them cannot explain.
+
+    One label is probed for each `GAP_SHARE` of the rows, so a gap before the end may need twice that size.
+    """
+    if not len(x) == len(y) < x.size or not y.size or _has_fill_value(x):
+        return None
+    if not (_may_hide_zeros(x, GAP_SHARE) and _may_hide_zeros(y, GAP_SHARE)):
+        return None
+    least = max(LEAST_RUN, math.ceil(GAP_SHARE * len(x)))
+    stops = range(len(x), least, -least)
+    for stop in stops[:1] if x.chunks or y.chunks else stops:
+        few, all_rows = range(stop - LEAST_RUN, stop), range(stop - least, stop)
+        if all(_end_of_values(array, rows) == rows.start for rows in (few, all_rows) for array in (y, x)):
+            start = _end_of_values(x, range(all_rows.start))
+            count = min(start, CONTEXT, max(LEAST_RUN, BLOCK * len(x) // (x.nbytes + y.nbytes)))
+            if count >= LEAST_RUN and _rules_out_blanks(x[start - count : start], y[start - count : start]):
+                return range(max(start, _end_of_values(y, range(start, stop))), stop)
+            break
+    return None
+
+
+def _rules_out_blanks(x: np.ndarray, y: np.ndarray) -> bool:
+    """Return whether these samples are dense and shuffled, and their label 0 does not stand for blank samples."""
+    if 2 * np.count_nonzero(x[-LEAST_RUN:]) <= x[-LEAST_RUN:].size:
+        return False
+    labels = y.real.reshape(len(y), -1).astype(float)
+    with np.errstate(all="ignore"):  # the validation reports labels that are not finite
+        # The left side is twice the variance in a random order, and far less in sorted labels or a time series.
+        is_shuffled = np.square(np.diff(labels, axis=0)).mean() > labels.var(0).mean()
+        return bool(is_shuffled and ((labels % 1).any() or x[~labels.any(1)].any()))

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 from train_commands import folder, hpcdist  # noqa: F401
 
-from hpcdist.data import validation_cache
+from hpcdist.data import importing, validation_cache
 from hpcdist.data.data_file import ARRAYS
 from hpcdist.data.dataset import Dataset
+from hpcdist.data.packing import DEFAULT_FILLS
 from hpcdist.data.sample_source import DataError
 
 X = np.random.default_rng(0).normal(size=(400, 4)).astype("f")
@@ -168,3 +169,66 @@ def test_a_copy_that_turns_zeros_into_holes_is_accepted(kind):
     subprocess.run(["cp", "--sparse=always", PATH, "sparse.h5"], check=True)
     with Dataset(PATH) as original, Dataset(Path("sparse.h5")) as copy:
         assert copy.sizes == original.sizes
+
+
+TARGETS = {"classes": X.argmax(1), "numbers": X[:, 0] + 10, "column": X[:, :1] + 10, "fields": X + 10}
+
+
+def write_with_gap(gap, x, y, **options):
+    with h5py.File(PATH, "w") as file:
+        file["test/x"], file["test/y"] = x + 1, y
+        for name, values in {"train/x": x, "train/y": y}.items():
+            blanked = values.copy()
+            blanked[gap] = 0
+            file.create_dataset(name, data=blanked, **options)
+
+
+@pytest.mark.parametrize("targets", TARGETS)
+@pytest.mark.parametrize(
+    ("gap", "options"), [(np.s_[320:], {}), (np.s_[100:140], {}), (np.s_[380:], {"compression": "gzip"})], ids=str
+)
+def test_zeros_among_shuffled_samples_are_refused_without_a_hole(gap, options, targets):
+    write_with_gap(gap, X, TARGETS[targets], **options)
+    assert_refused(f"train/x .* rows {gap.start} to")
+    write_with_gap(gap, X, TARGETS[targets], fillvalue=0, **options)
+    Dataset(PATH).close()
+
+
+@pytest.mark.parametrize("gap", [np.s_[:100], np.s_[100:300], np.s_[320:]], ids=str)
+@pytest.mark.parametrize(
+    ("x", "y"),
+    [
+        pytest.param(X * (X > 1), Y, id="sparse features"),
+        pytest.param(X, np.sort(np.abs(X[:, 0]))[::-1], id="sorted targets"),
+        pytest.param(X, np.sin(np.arange(400) / 10), id="time series"),
+        pytest.param(X, Y + 1, id="blank class"),
+        pytest.param(X * (np.arange(400) % 4 > 0)[:, None], np.arange(400) % 4, id="blank class, also elsewhere"),
+        pytest.param(X, (X.argmax(1)[:, None] == np.arange(4)), id="blank masks"),
+    ],
+)
+def test_zeros_that_the_other_samples_explain_are_accepted(x, y, gap):
+    write_with_gap(gap, x, y)
+    Dataset(PATH).close()
+
+
+def test_targets_of_zero_may_follow_all_others():
+    write(y=(X[:, 0] + 10) * (np.arange(400) < 200))
+    Dataset(PATH).close()
+
+
+@pytest.mark.parametrize("dtype", ["float32", "int16"])
+def test_netcdf_samples_that_have_only_a_label_are_refused(dtype):
+    fill = DEFAULT_FILLS[dtype]
+    with h5py.File(PATH, "w") as file:
+        file.attrs["_NCProperties"] = "version=2"
+        file.create_dataset("x", X.shape, dtype, fillvalue=fill)[:200] = 100 * X[:200]
+        file["y"] = Y
+    with pytest.raises(DataError, match=r"x has 200 samples .* never written.* missing_value"):
+        importing.read(PATH)
+    with h5py.File(PATH, "r+") as file:
+        file["x"].attrs["missing_value"] = fill
+    assert "800 values of x are missing" in str(importing.read(PATH).notes)
+    with h5py.File(PATH, "r+") as file:
+        del file["x"].attrs["missing_value"]
+        file["y"][200:] = DEFAULT_FILLS["int64"]
+    assert "skipped 200 samples" in str(importing.read(PATH).notes)
