@@ -46,7 +46,8 @@ from hpcdist.util.launcher_variables import TORCH_NAMES, is_interactive_step, ra
 @click.option(
     "--stdin/--no-stdin",
     default=None,
-    help="Pass the standard input to rank 0. By default, only a file or pipe redirected to this command is passed on.",
+    help="Pass the standard input to rank 0, or give it an empty one. By default, only a file or pipe redirected to "
+    "this command is passed on, and not with --restarts. Reading any other input that may hold data fails.",
 )
 @restart_options
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
@@ -94,6 +95,9 @@ def run(
     if more["restarts"] is not None:
         if survive or dry_run or stdin:
             raise click.UsageError("--restarts cannot be combined with --survive, --dry-run or --stdin")
+        if stdin is None:
+            advice = "with --restarts, let the program open a file"
+            command = tuple(standard_input.without_input(command, advice))
         sys.exit(_run_with_restarts(ranks, mpirun, command, more))
     if given := [name for name, value in more.items() if value is not None]:
         raise click.UsageError(f"--{min(given).replace('_', '-')} requires --restarts")

@@ -13,6 +13,7 @@ import select
 import stat
 from collections.abc import Sequence
 
+from hpcdist.launch.torch_variables import shell
 from hpcdist.util.launcher_variables import RANK_IN_SHELL
 
 logger = logging.getLogger(__name__)
@@ -36,30 +37,52 @@ def with_default_input(command: Sequence[str]) -> Sequence[str]:
     """Return `command`, wrapped so that rank 0 reads the standard input if that was redirected for `hpcdist run`.
 
     A partly read file belongs to a shell loop around it. A pipe that the parent process shares may belong to a loop or
-    to a wrapper such as `timeout`. It is left alone, and a program that reads its input fails.
+    to a wrapper such as `timeout`. These and all other inputs are left alone; see `without_input`.
     """
     if not can_reopen():
-        return command
+        return without_input(command, "start it as `cat | hpcdist run --stdin ...` to pass the input to rank 0")
     if stat.S_ISREG(os.fstat(0).st_mode) or not _parent_may_share():
         return reading_on_rank_0(command)
+    return without_input(command, "give --stdin to pass the pipe to rank 0")
+
+
+def without_input(command: Sequence[str], advice: str) -> Sequence[str]:
+    """Return `command`, wrapped so that rank 0 fails to read its input if the standard input may hold data."""
+    if _is_empty():
+        return command
+    has_options = command[0].startswith("-")  # for mpirun, so the program's position is unknown
+    if _events() and not os.isatty(0):
+        logger.warning(
+            "hpcdist run: the standard input is not passed on, so %s; %s, or give --no-stdin for an empty input",
+            "the program finds no data there" if has_options else "the program fails if it reads its input",
+            advice,
+        )
+    return command if has_options else [*shell(), "-c", UNREADABLE_ON_RANK_0, "sh", *command]
+
+
+def _is_empty() -> bool:
+    """Return whether the standard input certainly has no more data."""
+    try:
+        status = os.fstat(0)
+    except OSError:  # it is closed
+        return True
+    if stat.S_ISREG(status.st_mode):
+        return os.lseek(0, 0, os.SEEK_CUR) >= status.st_size
+    is_null = stat.S_ISCHR(status.st_mode) and status.st_rdev == os.stat(os.devnull).st_rdev
+    return is_null or _events() == select.POLLHUP
+
+
+def _events() -> int:
     poller = select.poll()
     poller.register(0, select.POLLIN)
-    events = dict(poller.poll(0)).get(0, 0)
-    if events == select.POLLHUP:  # it has ended, and is empty
-        return command
-    if events:
-        logger.warning(
-            "hpcdist run: the standard input is a pipe that the calling process may be reading too, so the program "
-            "fails if it reads its input; give --stdin to pass the pipe to rank 0, or --no-stdin for an empty input"
-        )
-    return ["/bin/sh", "-c", UNREADABLE_ON_RANK_0, "sh", *command]
+    return dict(poller.poll(0)).get(0, 0)
 
 
 def reading_on_rank_0(command: Sequence[str]) -> list[str]:
     """Return `command` wrapped so that rank 0 reads this process's standard input while this process lives."""
     kept = os.dup(0)
     os.set_inheritable(kept, True)
-    return ["/bin/sh", "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]
+    return [*shell(), "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]
 
 
 def _parent_may_share() -> bool:

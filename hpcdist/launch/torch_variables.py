@@ -44,9 +44,13 @@ def with_rank(command: Sequence[str]) -> list[str]:
         return [*command]
     if os.sep not in program and not shutil.which(program) and shutil.which(program, path=os.curdir):
         program = os.path.join(os.curdir, program)  # mpirun would have searched there
+    return [*shell(), "-c", EXPORT_RANK, "hpcdist run", program, *arguments]
+
+
+def shell() -> list[str]:
+    """Return the command of the shell that prepares a rank and then execs its program."""
     bash = shutil.which("bash")  # dash would drop exported shell functions, such as `module`
-    shell = [bash, "--norc", "--posix"] if bash else ["/bin/sh"]
-    return [*shell, "-c", EXPORT_RANK, "hpcdist run", program, *arguments]
+    return [bash, "--norc", "--posix"] if bash else ["/bin/sh"]
 
 
 def refuse_torchrun() -> None:
