@@ -7,6 +7,7 @@ import shlex
 import site
 import socket
 import sys
+import tempfile
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Any
 
 import click
 
-from hpcdist.launch import foreground, standard_input, torch_variables, ucx
+from hpcdist.launch import foreground, standard_input, supervisor, torch_variables, ucx
 from hpcdist.launch.launcher import environment, find, launch, own_memory, with_interpreter
 from hpcdist.launch.restarts.options import restart_options, settings_from
 from hpcdist.util.job_record import own_job
@@ -104,11 +105,17 @@ def run(
     launcher = find(mpirun)
     cores = len(os.sched_getaffinity(0))
     root = os.geteuid() == 0
+    is_one_program = not command[0].startswith("-") and ":" not in command  # without mpirun's own syntax
     command = tuple(torch_variables.with_rank(command))
     if not dry_run and stdin is None:
         command = tuple(standard_input.with_default_input(command))
     elif not dry_run and stdin and standard_input.can_reopen():
         command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
+    endings = None
+    if survive and launcher.maker == "Open MPI" and is_one_program and not dry_run:
+        endings = tempfile.NamedTemporaryFile(prefix="hpcdist-endings-")  # noqa: SIM115
+        click.get_current_context().call_on_close(endings.close)
+        command = tuple(supervisor.observed(command, endings.name))
     argv, variables = launch(launcher, ranks, command, cores, root=root, stdin=bool(stdin), survive=survive)
     variables |= for_gpus | torch_variables.for_one_machine(ranks)
     if dry_run:
@@ -123,7 +130,8 @@ def run(
         variables |= cupy_cache(os.environ)
     of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
     if launcher.maker == "Open MPI":
-        sys.exit(foreground.run(argv, of_ranks, reads_terminal=os.isatty(0)))
+        code = foreground.run(argv, of_ranks, reads_terminal=os.isatty(0))
+        sys.exit(supervisor.code_of_endings(endings.read()) if endings and not code else code)
     os.execve(argv[0], argv, of_ranks)
 
 

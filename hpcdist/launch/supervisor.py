@@ -6,6 +6,9 @@ supervisor sends if the rank is killed.
 
 MPI_Finalize would wait for dead ranks, and mpi4py cannot be told at exit to leave it out. So a supervised rank starts
 with mpi4py's finalization off, and this module takes its place.
+
+With ULFM the launcher must see each death, but exits with 0 even if no rank survives. The wrapper then only records how
+the rank ends; see `observe`.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import ctypes
 import json
 import logging
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -28,6 +32,7 @@ logger = logging.getLogger(__name__)
 
 VARIABLE = "HPCDIST_STAND_IN"  # holds the file descriptor of the pipe to the supervisor
 DEATHS = "HPCDIST_DEATHS"  # names the file that lists killed ranks, with --survive under MPICH
+OBSERVE = "--observe"  # the first argument that selects `observe`
 MAX_WILL_BYTES = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
@@ -135,7 +140,42 @@ def run(command: list[str]) -> int:
     return max(0, code)
 
 
+def observed(command: Sequence[str], endings: str) -> list[str]:
+    """Return `command` wrapped so that each rank runs under `observe`, which writes to the existing file `endings`."""
+    return [sys.executable, "-P", "-S", __file__, OBSERVE, endings, *command]
+
+
+def observe(endings: str, *command: str) -> int:
+    """Run `command` and end as it does. Append one byte to the file `endings`: the signal that killed it, or 0."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # mpirun signals the whole process group
+    end_with_parent(os.getppid(), signal.SIGKILL)
+    parent = os.getpid()
+
+    def prepare() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        end_with_parent(parent, signal.SIGKILL)
+
+    code = subprocess.call(command, close_fds=False, preexec_fn=prepare)
+    with suppress(FileNotFoundError):  # `hpcdist run` has ended, or is on another host
+        os.write(os.open(endings, os.O_WRONLY | os.O_APPEND), bytes([max(0, -code)]))
+    if code < 0:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # keeps the rank's own core file
+        if -code != signal.SIGKILL:
+            signal.signal(-code, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
+        signal.raise_signal(-code)
+    return code
+
+
+def code_of_endings(endings: bytes) -> int:
+    """Return 0 if the record of `observe` has a rank that ended by itself, or else the code for the last signal."""
+    if 0 in endings:
+        return 0
+    logger.error("hpcdist: all ranks were killed")
+    return 128 + (endings[-1] if endings else signal.SIGKILL)  # a wrapper that is killed too records nothing
+
+
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[1:]))
+    sys.exit(observe(*sys.argv[2:]) if sys.argv[1] == OBSERVE else run(sys.argv[1:]))
 elif is_supervised():
     atexit.register(_finalize)

@@ -101,6 +101,13 @@ def test_sigusr1_reaches_the_ranks_and_their_stop_is_no_error(tmp_path):
         assert "-----" not in job.stdout.read()
 
 
+def test_a_signal_that_kills_all_ranks_fails_a_fault_tolerant_job(tmp_path):
+    with running(tmp_path, "--survive", "--", "sh", "-c", "echo ready; exec sleep 600") as job:
+        job.send_signal(signal.SIGUSR2)
+        assert job.wait(PATIENCE) == 128 + signal.SIGUSR2
+        assert "all ranks were killed" in job.stdout.read()
+
+
 @pytest.mark.long
 def test_terminal_feeds_rank_0_and_its_second_ctrl_c_ends_the_job(tmp_path):
     keyboard, terminal = pty.openpty()

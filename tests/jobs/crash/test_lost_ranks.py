@@ -116,8 +116,6 @@ def test_a_rank_may_die_before_the_first_all_reduce():
 
 
 def test_a_job_whose_ranks_are_all_killed_fails():
-    if find(None).maker == "Open MPI":
-        pytest.skip("with ULFM, mpirun reports no killed rank")
     assert ending(2, "01").returncode == 128 + 9
 
 
