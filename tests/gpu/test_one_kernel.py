@@ -128,6 +128,23 @@ def test_only_a_table_makes_auto_take_it_and_calls_are_still_compared(comm):
 
 
 @sample
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("is_planned", [True, False], ids=["plan", "call"])
+def test_the_result_is_complete_on_return_if_a_table_has_chosen_it(comm, monkeypatch, tmp_path, is_planned):
+    Selection((Rule(SIZE, 1, "float32", (Bracket(None, ONE),), "cuda", "peer"),)).write(tmp_path / "table.json")
+    monkeypatch.setenv("HPCDIST_SELECTION", str(tmp_path / "table.json"))
+    x = cupy.ones(100, np.float32)
+    with hpcdist.plan(comm, x) as plan:
+        assert plan.algorithm == ONE
+        results = []
+        for _ in range(3):  # a repeated call takes a shorter way
+            gpus.slow(gpus.GPU.current())
+            plan() if is_planned else hpcdist.allreduce(comm, x)
+            results.append(gpus.peek(x)[0])
+    assert results == [SIZE, SIZE**2, SIZE**3]
+
+
+@sample
 @cuda_emulation.only
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("how", ["gave up after", "was aborted"])

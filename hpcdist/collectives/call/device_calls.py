@@ -150,7 +150,7 @@ class DeviceCalls:
             self._entries.clear()  # they do not check for interrupted plans
             raise
         if repeat and not is_large:
-            has_plan = (signature, 1) in self.plans.collectives  # "one_kernel" returns before its result is complete
+            has_plan = (signature, 1) in self.plans.collectives  # "one_kernel" has none, and reads only CuPy arrays
             self._entries.add(call, identity_of(signature), repeat, takes_tensors=has_plan)
         if call.staged:
             call.copy_back()
@@ -221,7 +221,14 @@ class DeviceCalls:
         source, target = (array[window] for array in (call.source, call.target) if array is not None)
         kernel.enqueue(launch, source, target)
         kernel.wait()
-        return lambda buffer, out, *_: kernel.enqueue(launch, buffer, out)
+        if call.algorithm == ONE_KERNEL:
+            return lambda buffer, out, *_: kernel.enqueue(launch, buffer, out)
+
+        def repeat(buffer: DeviceArray, out: DeviceArray, *_: object) -> None:
+            kernel.enqueue(launch, buffer, out)
+            kernel.wait()  # a table has chosen the algorithm, so the caller expects a complete result
+
+        return repeat
 
     def release(self, is_requested: bool = True) -> None:
         """Free the plans, and return the workspace to the device; see `trim`. Collective."""

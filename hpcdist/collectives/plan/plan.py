@@ -116,7 +116,8 @@ class Plan:
             ends_with_result = self.bound.is_graph or not self.accelerator
             synchronizes = ends_with_result and decision.signature.call == "allreduce"
             spans = CallSpans(track, decision.title, nbytes, synchronizes)
-            if self.accelerator and self.algorithm != ONE_KERNEL:  # that one does not wait for its input
+            only_enqueues = self.algorithm == ONE_KERNEL and decision.is_explicit
+            if self.accelerator and not only_enqueues:
                 from hpcdist.device.kernel_spans import record_input
 
                 spans.record_input = partial(record_input, self.accelerator)
@@ -135,7 +136,7 @@ class Plan:
     def __call__(self) -> None:
         """Run the collective and block until the result is ready. All ranks must run the plan.
 
-        The algorithm "one_kernel" returns at once, and its result is ready for later work on the current stream.
+        With algorithm="one_kernel" it returns at once, and the result is ready for later work on the current stream.
         """
         self._shortcut()
 

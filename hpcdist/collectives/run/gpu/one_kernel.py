@@ -1,6 +1,7 @@
 """Executor for an all-reduce that is one kernel on the caller's stream. The GPUs of a node synchronize themselves.
 
-See `kernels/allreduce.cu`. The host sends no message and does not wait for the GPU.
+See `kernels/allreduce.cu`. The host sends no message, and waits for the GPU only if a selection table has chosen this
+algorithm instead of the caller.
 
 The result has the bits of "shared". There are no logical operators, and only real floats can be averaged.
 
@@ -151,7 +152,7 @@ class OneKernel:
 
 
 class OneKernelProgram(Bound):
-    """A one-kernel all-reduce on fixed arrays. Calling it only enqueues the kernel; `test` and `wait` poll for it.
+    """A one-kernel all-reduce on fixed arrays. Unless it `waits`, calling it only enqueues the kernel.
 
     `start` uses a stream of the plan's own. On one stream, two kernels that the ranks had started in different orders
     would wait for each other.
@@ -160,8 +161,9 @@ class OneKernelProgram(Bound):
     executor = "gpu_one_kernel"
     outlives_free = True
 
-    def __init__(self, group: OneKernel, op: str, buffer: DeviceArray, out: DeviceArray) -> None:
+    def __init__(self, group: OneKernel, op: str, buffer: DeviceArray, out: DeviceArray, waits: bool) -> None:
         self.group = group
+        self._waits = waits
         self.requests = []
         self._where = f"rank {group.rank} of {group.size} in one_kernel ({op}, {buffer.dtype}, {buffer.nbytes} bytes"
         self._enqueue: Callable[[], object] = partial(group.enqueue, group.bind(op, buffer.dtype), buffer, out)
@@ -175,6 +177,9 @@ class OneKernelProgram(Bound):
 
     def _run_whole(self) -> None:
         self._enqueue()
+        if self._waits:
+            self._event = self.group.device.current().record()
+            self._complete()
 
     def _begin(self) -> None:
         self.stream.follow(self.group.device.current().record())

@@ -60,7 +60,9 @@ class OneKernelPlans(PlanExecutor):
         """See `PlanExecutor`."""
         assert self._kernel
         result = buffer if out is None else out
-        return OneKernelProgram(self._kernel, self.decision.signature.op, buffer, result)
+        return OneKernelProgram(
+            self._kernel, self.decision.signature.op, buffer, result, waits=not self.decision.is_explicit
+        )
 
     def forget_memory(self) -> None:
         """See `PlanExecutor`."""
