@@ -140,7 +140,8 @@ def wrap(comm: MPI.Comm, *, always: bool = False, reproducible: bool = False) ->
             subclass are not kept.
         always: Use hpcdist for every call that it covers. Small rooted collectives then synchronize the ranks.
         reproducible: Run every reduction that hpcdist covers with `algorithm="reproducible"`. Unless `always` is set,
-            all other calls go to the library.
+            all other calls go to the library. Where hpcdist cannot serve the communicator, as under ULFM, such a
+            reduction of floats raises `ArgumentError` on all ranks.
 
     Raises:
         TypeError: If `comm` is not an intracommunicator.

@@ -23,6 +23,7 @@ from hpcdist.dropin.report import BUFFERS, FASTER, NOT_COVERED, SERVED
 from hpcdist.dropin.sizes import Sizes, common, with_method
 from hpcdist.dropin.specifications import INVALID, is_in_place, measure
 from hpcdist.dropin.survey import IDLE, largest_of, survey
+from hpcdist.errors import ArgumentError
 from hpcdist.mpi import failures  # its own import of MPI may be what loads this module
 from hpcdist.mpi.comm_cache import CommCache, ranks_in
 from hpcdist.mpi.world import refuse_lone_world
@@ -31,6 +32,9 @@ from hpcdist.util.signals import DeferredSignals
 if TYPE_CHECKING:
     from hpcdist.dropin.engine import Engine
     from hpcdist.dropin.hooks import EngineHooks
+
+
+TOO_MANY = "a rank is exiting, or hpcdist serves too many of its communicators; free those that you no longer need"
 
 
 class RouterState(NamedTuple):
@@ -56,6 +60,7 @@ class Call(NamedTuple):
 
     nbytes: int
     width: int | None
+    rounds: bool = False  # whether it is a covered reduction of floats
 
 
 class _Thread(threading.local):
@@ -114,21 +119,28 @@ class Router:
         self._is_surveyed = False
         self._duplications: list[weakref.ref[MPI.Request]] = []
         self._allowed = sizes.EVERY  # narrows so that no call moves from the library to hpcdist
-        # A revoked communicator must interrupt its collectives, and spawned processes may run without the drop-in.
         self._ranks = _world_ranks(comm)
-        self.is_usable = self._size > 1 and not failures.survives() and MPI.UNDEFINED not in self._ranks
+        self._obstacle = _obstacle(self._ranks) if self._size > 1 else ""
+        self.is_usable = self._size > 1 and not self._obstacle
         self._use(routers.fixed or sizes.BEFORE_SURVEY)
 
     def _use(self, served: Sizes) -> None:
         self._sizes = routed = common(served, self._allowed) if self.is_usable else sizes.NONE
         if self.is_usable and not self._is_surveyed and self._allowed is sizes.EVERY:
             routed = with_method(routed, "Reduce", sizes.EVERY)  # `call` must see the first one
+        if self._refuses_floats:
+            routed = sizes.REDUCTIONS  # `_path` must see them
         otherwise, hooks = FASTER if self.is_usable else NOT_COVERED, self._engine.hooks if self._engine else None
         self._routers.states.store(self._comm, RouterState(self._rank, self._size, routed.packed, otherwise, hooks))
 
-    def disable(self) -> None:
-        """Send all further calls to the library."""
+    @property
+    def _refuses_floats(self) -> bool:
+        return not self.is_usable and bool(self._obstacle) and self._routers.algorithm == "reproducible"
+
+    def disable(self, obstacle: str = "") -> None:
+        """Send all further calls to the library. With an `obstacle`, refuse those that must be reproducible."""
         self.is_usable = False
+        self._obstacle = obstacle
         self._use(sizes.NONE)
 
     def free(self) -> None:
@@ -191,12 +203,16 @@ class Router:
             return Call(measured.nbytes, 1)
         operator, plain = OPERATORS.get(arguments["op"].handle), self._routers.datatypes.get(measured.datatype.handle)
         has_counts = arguments.get("recvcounts", ()) is not None  # otherwise mpi4py has to gather them first
-        return Call(
-            measured.nbytes,
-            plain.size if operator and plain and plain.operators & operator.bit and has_counts else None,
-        )
+        if not (operator and plain and plain.operators & operator.bit and has_counts):
+            return Call(measured.nbytes, None)
+        return Call(measured.nbytes, plain.size, rounds=chr(plain.code) in "fdFD")
 
     def _path(self, method: Method, call: Call) -> int:
+        if call.rounds and self._refuses_floats:
+            raise ArgumentError(
+                f"{method.name} cannot be reproducible on this communicator, because {self._obstacle}. To accept the "
+                "MPI library's order of sums instead, leave out the option reproducible"
+            )
         if not self._sizes.serves(method, call.nbytes, None if method.reduces else 1):
             return FASTER if self.is_usable else NOT_COVERED
         if call.width is None:
@@ -235,7 +251,7 @@ class Router:
 
             identity = Engine.proposal()
         identity, is_refused = largest_of(self._comm, identity, not identity)
-        self.disable()  # and it stays so if the set-up raises an error
+        self.disable(TOO_MANY if is_refused else "its set-up has failed")  # it stays so if the set-up raises an error
         if not is_refused:
             engine, self.is_usable = Engine(self._comm, self._ranks, identity), True
             self._attach(engine)
@@ -243,6 +259,15 @@ class Router:
     def _attach(self, engine: Engine) -> None:
         self._engine = engine
         self._use(self._routers.fixed or engine.sizes)
+
+
+def _obstacle(world_ranks: Sequence[int]) -> str:
+    """Return why hpcdist cannot serve a communicator of several ranks, or "" if it can."""
+    if failures.survives():  # a revoked communicator must interrupt its collectives
+        return "the MPI library runs all calls under ULFM; start the job without --survive or --with-ft"
+    if MPI.UNDEFINED in world_ranks:  # they may run without the drop-in
+        return "it has processes from outside MPI.COMM_WORLD; start all ranks with one mpirun"
+    return ""
 
 
 def _world_ranks(comm: MPI.Intracomm) -> Sequence[int]:

@@ -5,6 +5,7 @@ import random
 
 import numpy as np
 import pytest
+from dropin_support import discard_idle_engines
 from mpi4py import MPI
 from support.canonical import FLOATS, canonical, check, check_drawn, values
 from support.matrix import WHOLE
@@ -13,7 +14,9 @@ from support.training import die_after, rows, train
 
 import hpcdist
 from hpcdist.checkpoint import committed, inspect, read
+from hpcdist.dropin import engine
 from hpcdist.errors import ArgumentError
+from hpcdist.mpi import failures
 from hpcdist.train import run as life_cycle
 from hpcdist.util.host.placement import OVERRIDE
 
@@ -72,6 +75,24 @@ def test_the_drop_in_can_select_it(comm, count):
         wrapped.Reduce_scatter_block(np.tile(own, SIZE), results[2])
         results[3] = wrapped.allreduce(own)
         assert (results == wanted).all()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("obstacle", ["under ULFM", "too many"])
+def test_the_drop_in_refuses_floats_if_it_cannot_serve_the_communicator(comm, monkeypatch, obstacle):
+    discard_idle_engines()
+    monkeypatch.setattr(failures, "survives", lambda: obstacle == "under ULFM")
+    monkeypatch.setattr(engine, "MAX_ENGINES", 1000 if RANK else 0)
+    wrapped = hpcdist.wrap(comm, reproducible=True)
+    for _ in range(2):  # the second call starts in compiled code
+        for dtype in (np.float32, np.complex128):
+            with pytest.raises(ArgumentError, match=f"Allreduce cannot be reproducible .* {obstacle}"):
+                wrapped.Allreduce(MPI.IN_PLACE, np.ones(5, dtype))
+        wrapped.Allreduce(MPI.IN_PLACE, counts := np.ones(5, np.int64))
+        hpcdist.wrap(comm).Allreduce(MPI.IN_PLACE, floats := np.ones(5))
+        assert counts.tolist() == floats.tolist() == [SIZE] * 5
+    large = [np.resize(each, 1 << 14) for each in values(SIZE, FLOATS[1], 0)]
+    assert (wrapped.allreduce(large[RANK]) == canonical(large)).all()  # mpi4py's own tree has the canonical order
 
 
 # --- global_sum ---
