@@ -120,10 +120,14 @@ class Study:
             heads, _, _ = collect(self._sweep_files(), lambda note: None)
         except (OSError, ValueError) as error:
             return f"{error}; the study merges all sweeps in its folder, so move that file away"
+        for head in heads:
+            if (other := head["machine"].get("mpi")) and other != library_name():
+                return (
+                    f"{self.folder} has results from {other}, which the study would merge with those of "
+                    f"{library_name()}; give --study, or OUT of a job script, a new folder"
+                )
         if heads:
             self._echo(f"note: the earlier results in {self.folder} are kept, unless they are measured again")
-        for other in sorted({str(head["machine"].get("mpi")) for head in heads} - {library_name()}):
-            self._echo(f"warning: some of them are from {other}; give each MPI library a folder of its own")
         return None
 
     def _sweep(self, shape: Shape, stop: StopRequest, comm: MPI.Intracomm) -> tuple[int, bool]:

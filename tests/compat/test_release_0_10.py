@@ -24,6 +24,7 @@ from support.released import (
     evaluate,
     hpcdist,
     log,
+    need_library_of_study,
     newest_arrays,
     on_ranks,
     summary,
@@ -221,6 +222,7 @@ def test_a_new_table_has_only_the_segment_sizes_that_the_sweep_named():
 
 @soak
 def test_a_third_job_adds_to_the_results_of_two_jobs():
+    need_library_of_study("studies/sweep")
     for merged in Path("studies/sweep").glob("sweep.*"):
         merged.unlink()
     options = "-b 2KiB -e 2KiB --time-limit 0.001 --algorithms ring"

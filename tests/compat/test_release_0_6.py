@@ -20,6 +20,7 @@ from support.released import (
     check_study_grew,
     flags,
     hpcdist,
+    need_library_of_study,
     newest_arrays,
     on_ranks,
     printed_score,
@@ -131,6 +132,7 @@ def test_the_job_script_requeues_on_exit_code_85_and_keeps_the_stored_progress()
 
 @soak
 def test_the_sweep_script_adds_to_the_study():
+    need_library_of_study("study")
     options = "--algorithms ring --min-bytes 1KiB --max-bytes 1KiB --time-limit 0.01"
     submit(f"sweep.sbatch {options}", OUT="study", HPCDIST_TOPOLOGY="node=1")
     check_study_grew(ORIGINALS / "study", "study")

@@ -24,6 +24,7 @@ from support.released import (
     csv_rows,
     hpcdist,
     log,
+    need_library_of_study,
     on_ranks,
     resume,
     summary,
@@ -146,6 +147,7 @@ def test_a_study_is_compared_with_one_of_its_rank_counts():
 
 @soak
 def test_a_smaller_job_adds_to_the_study():
+    need_library_of_study("studies/sweep")
     options = "--ranks 2 -b 1KiB -e 1KiB --time-limit 0.001 --algorithms ring,auto,call:ring"
     on_ranks(2, f"hpcdist sweep --study studies/sweep {options}", HPCDIST_TOPOLOGY="node=2")
     check_study_grew(ORIGINALS / "studies/sweep", "studies/sweep")

@@ -151,6 +151,15 @@ def test_an_algorithm_that_needs_more_nodes_is_skipped_on_fewer(comm, folder, ca
         assert (words in text) == (WORLD.rank == 0)
 
 
+def test_a_folder_with_results_of_another_library_is_refused_before_measuring(comm, folder, monkeypatch):
+    assert Study(comm, options(study=folder, max_bytes=8, nodes=(2,))).run() == 0
+    monkeypatch.setattr("hpcdist.sweep.study.library_name", lambda: "Other MPI 1.0")
+    with pytest.raises(AgreedError, match=r"would merge with those of Other MPI 1\.0; give --study.* a new folder"):
+        Study(comm, options(study=folder, max_bytes=8, nodes=(3,))).run()
+    assert not (folder / "3-nodes.json").exists()
+    assert measured(folder / "sweep.json") == {(2, 8)}
+
+
 def test_bad_node_counts_and_foreign_files_are_refused_before_measuring(comm, folder):
     with pytest.raises(AgreedError, match=f"--nodes must be at most the job's {WORLD.size} nodes, got 99"):
         Study(comm, options(study=folder, nodes=(2, 99))).run()
