@@ -17,7 +17,7 @@ from hpcdist.sweep.merge import REPORT, collect
 from hpcdist.sweep.record import UNDECIDED, Record, grouped, is_schedule, point, point_as_run, segment_name
 from hpcdist.tools.analyze import logs
 from hpcdist.tools.analyze.logs import comparison
-from hpcdist.tools.analyze.logs.curve import Curve
+from hpcdist.tools.analyze.logs.curve import OSU, Curve
 from hpcdist.tools.analyze.logs.sweeps import blames, failures_of
 from hpcdist.util.parameters import reported
 from hpcdist.util.sampling import digits
@@ -41,7 +41,7 @@ def compare(before: Path, after: Path) -> None:
     times must differ by more than 10 %, in place or out of place. The slowest of several cycles or runs may take 50 %
     longer. The exit code is 1 if any measurement is slower, or if AFTER has wrong results, failed or did not finish.
 
-    Fewer sizes alone are no failure, so the log of an OSU run that hangs silently passes.
+    OSU prints no last line, so its log counts as unfinished if it lacks the largest sizes of BEFORE.
     """
     if not (logs.is_sweep_json(before) and logs.is_sweep_json(after)):
         sys.exit(_compare_logs(before, after))
@@ -85,6 +85,18 @@ def _is_cut_off(pairs: Sequence[comparison.Pair]) -> bool:
     return any(old.tool == new.tool and old.end and not new.end for old, new, _ in pairs)
 
 
+def _missing_sizes(pairs: Sequence[comparison.Pair]) -> Iterator[str]:
+    """Describe the OSU tables that end earlier than before. OSU prints no last line that would rule out a hang."""
+    last_runs = {id(old): (old, new) for old, new, _ in pairs if old.tool == new.tool == OSU}
+    for old, new in last_runs.values():
+        before, after = max(old.points).size, max(new.points).size
+        if after < before:
+            yield (
+                f"{new.title} ends after {format_bytes(after)} instead of {format_bytes(before)}: the run hung or was "
+                "killed, or it had a smaller -m; in that case, compare runs with the same -m"
+            )
+
+
 def _log_problems(curves: Iterable[Curve]) -> Iterator[str]:
     for curve in curves:
         for problem in curve.problems:  # all tables of a run share its failures, which name their line
@@ -118,6 +130,7 @@ def _compare_logs(before: Path, after: Path) -> int:
     problems = [*_log_problems(new)]
     if alone and not problems and _is_cut_off(pairs):
         problems.append("the log lacks measurements and the benchmark's last line; the run hung or was killed")
+    problems = problems or [*_missing_sizes(pairs)]
     _print_problems(before, _log_problems(old))
     has_failed = _print_problems(after, problems)
     if not pairs:

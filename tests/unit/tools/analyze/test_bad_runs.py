@@ -87,6 +87,8 @@ BAD = {
     "nccl second run": (HEALTHY, HEALTHY + slowed(HEALTHY, 2), "31 slower"),
     "osu wrong": (osu(), osu(2, check="Fail"), "5 wrong results"),
     "osu crash": (osu(), osu(sizes=[4]) + "Segmentation fault\n", "the run failed"),
+    "osu hang": (osu(), osu(sizes=[4, 1024]), "1 KiB instead of 256 MiB: the run hung or was killed, or it had a"),
+    "osu hang in the second run": (osu(), osu() + osu(sizes=[4]), "smaller -m"),
     "imb wrong": (imb(), imb(defects=1), "3 wrong results"),
     "imb hang": (imb(), imb([8], ends=False), "hung or was killed"),
     "text wrong": (sweep(True), sweep(True, 50, 50, wrong=1), "2 wrong results"),
@@ -122,12 +124,14 @@ def test_compare_reports_a_bad_earlier_run_and_passes_the_mended_one(hpcdist, na
     ("before", "after"),
     [
         (HEALTHY, nccl_log(sizes=SIZES[:9])),
-        (osu(), osu(sizes=[4])),
+        (osu(), osu(sizes=[256 * MIB])),
+        (osu(), osu(sizes=[4]) + osu(sizes=[256 * MIB])),
+        (osu(sizes=[4]), osu()),
         (imb(), imb([8])),
         (CYCLES, slowed(CYCLES, 3, rows=[10])),
         (sweep(False), sweep(False, left_out=["skipped: f calls COMM_WORLD; use only the communicator it is given"])),
     ],
-    ids=["nccl-tests", "OSU", "IMB", "warm-up", "needs all ranks"],
+    ids=["nccl-tests", "OSU from a larger size", "OSU in two parts", "OSU before", "IMB", "warm-up", "needs all ranks"],
 )
 def test_compare_passes_a_run_that_is_only_shorter_or_warms_up(hpcdist, before, after):
     assert hpcdist("compare", before, after).exit_code == 0
