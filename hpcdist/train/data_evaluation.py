@@ -41,7 +41,7 @@ from hpcdist.util import typed_json
 from hpcdist.util.caches import user_cache
 from hpcdist.util.notes import as_note
 from hpcdist.util.paths import GivenPath
-from hpcdist.util.storage import exists
+from hpcdist.util.storage import exists, resolved
 from hpcdist.util.text_files import UTF_8, codec_name, printable
 from hpcdist.util.user_code import names_code
 
@@ -104,7 +104,7 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
     """Return the warnings about a data set whose digest is not that of the checkpoint's training data.
 
     Raises:
-        DataError: The model was trained on its test samples.
+        DataError: The model was trained on its test samples, or it has replaced the only file that could show that.
     """
     from hpcdist.data.source import Origin
 
@@ -112,10 +112,12 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
     trained = stored["data"]
     own = stored.get("configuration", {}).get("data", trained["path"])
     origin = typed_json.decode(data.description.origin or "{}", Origin, f"{name}: {ORIGIN}")
-    is_other_split = origin.tests_on_training_of(Origin(**trained.get(ORIGIN, {})))
+    trained_origin = Origin(**trained.get(ORIGIN, {}))
+    is_other_split = origin.tests_on_training_of(trained_origin)
+    is_same_source = bool(origin.digest) and origin.digest == trained_origin.digest
     learned: int | None = 0
     if not (is_other_split or own in BUILTIN_DATASETS or names_code(own)):
-        learned = _learned_samples(data, replace(config, data=own, encoding=""), stored)
+        learned = _learned_samples(data, name, replace(config, data=own, encoding=""), stored)
     # The stored runs of earlier releases still give their scores on a part that the user has cut from the source.
     is_excerpt = ORIGIN not in trained and sum(data.sizes.values()) < (learned or 0)
     if is_other_split or (learned and not is_excerpt):
@@ -130,12 +132,17 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
         warnings.append(f"warning: the model was trained on samples of {name}, so these are no test scores")
     elif cause and Path(name).name == Path(own).name:
         warnings.append(f"warning: {name} gives other samples than in training, so some may have been learned{cause}")
-    elif learned is None and ORIGIN not in trained:
+    elif learned is None and not is_same_source:
+        if _is_same_path(name, own):
+            raise DataError(
+                f"{name} has changed since the model was trained on it, so its test samples may have been learned; "
+                "give --data the original, or a file with another name that holds only new samples"
+            )
         warnings.append(f"warning: {own} is gone or has changed, so {name} was not checked for training samples")
     return warnings
 
 
-def _learned_samples(data: Dataset, config: Config, stored: Mapping[str, Any]) -> int | None:
+def _learned_samples(data: Dataset, name: str, config: Config, stored: Mapping[str, Any]) -> int | None:
     """Return the size of the run's training set if `data` tests on it, and otherwise 0. None means unknown."""
     from hpcdist.data.imported import ImportedDataset
     from hpcdist.data.overlap import overlaps
@@ -149,11 +156,15 @@ def _learned_samples(data: Dataset, config: Config, stored: Mapping[str, Any]) -
     with suppress(OSError, ValueError), opened() as training:
         training.scaling = data.scaling
         training.target_scaling = data.target_scaling
-        if training.file.identity != data.file.identity and not overlaps(data, training):
+        if not (_is_same_path(training.path, name) or overlaps(data, training)):
             return 0
         validation_cache.validate(training)
         return training.sizes["train"] if training.digest == stored["data"]["digest"] else None
     return None
+
+
+def _is_same_path(first: str | Path, second: str | Path) -> bool:
+    return resolved(GivenPath(first)) == resolved(GivenPath(second))
 
 
 def _was_scale_checked(stored: Mapping[str, Any]) -> bool:

@@ -92,8 +92,23 @@ def test_the_training_file_reveals_its_samples_without_a_record():
     save("other.npz", np.vstack([X[:10], X + 1]), np.r_[Y[:10], Y])
     assert "warning" not in hpcdist("evaluate run --data other.npz")
     shutil.move("again.h5", "d.h5")
-    for name in ("d.npz", "d.h5"):
-        assert "was not checked for training samples" in hpcdist(f"evaluate run --data {name}")
+    assert "was not checked for training samples" in hpcdist("evaluate run --data d.npz")
+    assert "may have been learned" in hpcdist("evaluate run --data d.h5", code=1)
+
+
+def test_a_grown_import_in_place_of_the_training_file_is_refused():
+    save("d.npz", X[:150], Y[:150])
+    save("grown.npz")
+    hpcdist("data import d.npz -o d.h5")
+    hpcdist(f"{TRAIN} d.h5")
+    hpcdist("data import d.npz -o d.h5 --force --test 0.1")
+    assert scores("d.h5")[0] == 15
+    hpcdist("data import grown.npz -o d.h5 --force")
+    assert "--data d.h5" not in hpcdist("evaluate run", code=1)
+    for name in ("d.h5", Path("d.h5").absolute()):
+        assert "may have been learned" in hpcdist(f"evaluate run --data {name}", code=1)
+    assert "was not checked for training samples" in hpcdist("evaluate run --data grown.npz")
+    assert scores("d.npz") == own_scores(30)
 
 
 def test_samples_that_repeat_by_chance_are_tested():
