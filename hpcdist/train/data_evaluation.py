@@ -154,8 +154,6 @@ def _learned_samples(data: Dataset, name: str, config: Config, stored: Mapping[s
         return Dataset(path if exists(path) or ORIGIN in stored["data"] else file_of(config, stored))
 
     with suppress(OSError, ValueError), opened() as training:
-        training.scaling = data.scaling
-        training.target_scaling = data.target_scaling
         if not (_is_same_path(training.path, name) or overlaps(data, training)):
             return 0
         validation_cache.validate(training)

@@ -10,6 +10,7 @@ import pytest
 from support.training import summary
 from train_commands import folder, hpcdist  # noqa: F401
 
+from hpcdist.data import overlap
 from hpcdist.data.command import import_
 from hpcdist.train.command import train
 
@@ -109,6 +110,17 @@ def test_a_grown_import_in_place_of_the_training_file_is_refused():
         assert "may have been learned" in hpcdist(f"evaluate run --data {name}", code=1)
     assert "was not checked for training samples" in hpcdist("evaluate run --data grown.npz")
     assert scores("d.npz") == own_scores(30)
+
+
+@pytest.mark.parametrize("compared", [20, 200, 25_000])
+def test_training_samples_are_found_anywhere_in_their_source(compared, monkeypatch):
+    monkeypatch.setattr(overlap, "COMPARED_SAMPLES", compared)
+    x = np.random.default_rng(1).normal(size=(2400, 3)).astype(np.float32)
+    save("d.npz", x[:2000], x[:2000].argmax(1))
+    hpcdist(f"{TRAIN} d.npz")
+    for start, code in {900: 1, 1600: 1, 1990: 0}.items():
+        save("part.npz", x[start:][:400], x[start:][:400].argmax(1))
+        assert (LEARNED in hpcdist("evaluate run --data part.npz", code=code)) == bool(code)
 
 
 def test_samples_that_repeat_by_chance_are_tested():
