@@ -166,8 +166,8 @@ def train_towards(folder, targets, **settings):
     """Train one weight towards the mean of `targets`, which are also the labels. Return it, and the decision log."""
     if COMM.rank == 0:
         with h5py.File(folder / "data.h5", "w") as file:
-            for split in ("train", "test"):
-                file[f"{split}/x"] = targets[:, None].astype("f")
+            for split, shift in (("train", 0), ("test", 0.25)):
+                file[f"{split}/x"] = targets[:, None].astype("f") + shift
                 file[f"{split}/y"] = targets
     settings |= own_code(folder, PULLED)(model="Model") | {"data": str(folder / "data.h5"), "preprocess": "none"}
     train(folder / "run", policy="constant", warmup=0, learning_rate=RATE, batch=60, **settings)

@@ -22,7 +22,7 @@ TRAIN = (
 def write_data(storage):
     x = np.random.default_rng(0).standard_normal((1024, 2000), np.float32)
     y = x[:, :4].argmax(axis=1)
-    store(storage.seen_from("n1") / "data.h5", train=(x, y), test=(x[:64], y[:64]), classes=4)
+    store(storage.seen_from("n1") / "data.h5", train=(x, y), test=(x[:64] / 2, y[:64]), classes=4)
 
 
 def digests(folder):

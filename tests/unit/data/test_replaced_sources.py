@@ -34,7 +34,7 @@ def arrays(folder, x, y):
 
 def own_names(folder, x, y, name="data.h5"):
     with h5py.File(folder / name, "w") as file:
-        file.update({"train/x": x, "train/y": y, "test/x": x, "test/y": y})
+        file.update({"train/x": x, "train/y": y, "test/x": x + 0.5, "test/y": y})
 
 
 def other_names(folder, x, y):

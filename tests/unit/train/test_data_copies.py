@@ -338,9 +338,10 @@ def test_a_launch_reads_its_file_once_for_the_copy_and_the_check_and_once_for_an
     for name, value in {"dataset.BLOCK": 700_000, "source.BLOCK": 300_000, "dataset.REPRESENTATIVE": 1}.items():
         monkeypatch.setattr(f"hpcdist.data.{name}", value)
     monkeypatch.setattr("hpcdist.data.chunks.LARGEST_BAND", 1 << 30)
+    monkeypatch.setattr("hpcdist.data.overlap.COMPARED_NUMBERS", 1)
     x = np.random.default_rng(0).normal(size=(2000, 2048)).astype("f4")
     with h5py.File("data.h5", "w") as file:
-        for split, rows in ("train", x), ("test", x[:10]):
+        for split, rows in ("train", x), ("test", -x[:10]):
             file.create_dataset(names.format(split=split, name="x"), data=rows, chunks=(10, 512), fletcher32=True)
             file[names.format(split=split, name="y")] = np.arange(len(rows)) % 2
     config = Config(data="data.h5")

@@ -15,7 +15,7 @@ from hpcdist.data.validation import validate_all
 
 X = np.arange(1.0, 81).reshape(40, 2)
 Y = np.arange(40) % 2
-ARRAYS = {"train/x": X, "train/y": Y, "test/x": X, "test/y": Y}
+ARRAYS = {"train/x": X, "train/y": Y, "test/x": -X, "test/y": Y}
 TRAIN = "train --model softmax --steps 1 --batch 8 --learning-rate 0.05 --data"
 
 

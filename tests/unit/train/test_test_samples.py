@@ -130,6 +130,30 @@ def test_samples_that_repeat_by_chance_are_tested():
     assert scores("other.npz")[0] == 200
 
 
+@pytest.mark.parametrize("compared", [100, 25_000])
+@pytest.mark.parametrize("suffix", [".npz", ".csv"])
+def test_a_test_set_that_is_part_of_the_training_set_is_refused(suffix, compared, monkeypatch):
+    monkeypatch.setattr(overlap, "COMPARED_SAMPLES", compared)
+    save(f"d{suffix}")
+    save(f"part{suffix}", X[110:], Y[110:])
+    hpcdist(f"data import d{suffix} part{suffix} -o both.h5")
+    for command in (TRAIN, "data check"):
+        assert "most of the test samples are also training samples" in hpcdist(f"{command} both.h5", code=1)
+
+
+def test_a_validation_set_that_is_part_of_the_training_set_is_refused():
+    np.savez("d", x=X, y=Y, x_val=X[::4], y_val=Y[::4])
+    assert "most of the validation samples are also training samples" in hpcdist(f"{TRAIN} d.npz", code=1)
+
+
+def test_a_supplied_test_set_may_have_duplicates():
+    np.savez("some", x_train=X[:120], y_train=Y[:120], x_test=X[80:], y_test=Y[80:])
+    x = np.random.default_rng(0).integers(2, size=(600, 8))
+    np.savez("discrete", x_train=x[:500], y_train=x[:500, 0], x_test=x[500:], y_test=x[500:, 0])
+    for name in ("some", "discrete"):
+        hpcdist(f"{TRAIN} {name}.npz --out {name}")
+
+
 @pytest.mark.parametrize("split", ["test", "validation"])
 def test_labels_that_training_lacks_are_refused(split):
     arrays = {f"{part}/{role}": each for part in ("train", "test", "validation") for role, each in (("x", X), ("y", Y))}

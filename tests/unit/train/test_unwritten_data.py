@@ -97,7 +97,7 @@ def test_the_default_fill_value_of_netcdf_is_no_intent():
 
 def test_every_command_refuses_every_time(monkeypatch):
     monkeypatch.setattr(validation_cache, "SMALLEST", 0)
-    write()
+    write(x=X.round())  # samples that repeat by chance may be in every split
     hpcdist(f"{TRAIN} data.h5")
     write("test/x", chunked)
     with h5py.File("other.h5", "w") as file:
