@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal
 
 import numpy as np
@@ -116,8 +116,18 @@ def look_alikes(names: Sequence[str]) -> list[str]:
     """Return the names that differ from another one only in case, spacing or final punctuation."""
     spellings = defaultdict(list)
     for name in names:
-        spellings[re.sub(r"[\s_]+", " ", unicodedata.normalize("NFKC", name).casefold()).rstrip(".,;: ")].append(name)
+        spellings[_plain_spelling(name)].append(name)
     return [name for each in spellings.values() if len(each) > 1 for name in each]
+
+
+def respellings(new: Iterable[str], known: Iterable[str]) -> dict[str, str]:
+    """Return the `known` name for each of the `new` names that looks like one; see `look_alikes`."""
+    spellings = {_plain_spelling(name): name for name in known}
+    return {name: spellings[plain] for name in new if (plain := _plain_spelling(name)) in spellings}
+
+
+def _plain_spelling(name: str) -> str:
+    return re.sub(r"[\s_]+", " ", unicodedata.normalize("NFKC", name).casefold()).rstrip(".,;: ")
 
 
 def quoted(names: Sequence[str]) -> str:

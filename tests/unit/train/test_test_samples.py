@@ -173,8 +173,15 @@ def test_only_a_majority_of_new_labels_is_refused():
     for command in (TRAIN, "data import -o d.h5"):
         assert "has: 'a.'; write them as" in hpcdist(f"{command} d.npz", code=1)
     assert not Path("d.h5").exists()
-    np.savez("d", x_train=X, y_train=names[Y], x_test=-X[:4], y_test=names[[3, 3, 1, 0]])
+    np.savez("d", x_train=X, y_train=names[Y], x_test=-X[:4], y_test=["d", "d", "b", "a"])
     hpcdist(f"{TRAIN} d.npz")
+
+
+def test_one_label_in_another_spelling_is_refused():
+    names = np.array(["cat", "dog", "eel"])
+    np.savez("d", x_train=X, y_train=names[Y], x_test=-X, y_test=["Cat", *names[Y[1:]]])
+    for command in (TRAIN, "data import -o d.h5"):
+        assert "'Cat'; write them as the training set does: 'cat'" in hpcdist(f"{command} d.npz", code=1)
 
 
 def test_a_new_run_needs_its_validation_set_and_a_stored_one_does_not():
