@@ -10,7 +10,7 @@ import pytest
 from support.training import summary
 from train_commands import folder, hpcdist  # noqa: F401
 
-from hpcdist.data import overlap
+from hpcdist.data import overlap, source
 from hpcdist.data.command import import_
 from hpcdist.train.command import train
 
@@ -182,6 +182,26 @@ def test_one_label_in_another_spelling_is_refused():
     np.savez("d", x_train=X, y_train=names[Y], x_test=-X, y_test=["Cat", *names[Y[1:]]])
     for command in (TRAIN, "data import -o d.h5"):
         assert "'Cat'; write them as the training set does: 'cat'" in hpcdist(f"{command} d.npz", code=1)
+
+
+def save_towns(name, towns, x):
+    Path(name).write_text("town,a,label\n" + "".join(f"{t},{a},{y}\n" for t, a, y in zip(towns, x, Y, strict=True)))
+
+
+def test_categories_in_another_spelling_are_refused_except_in_the_training_table():
+    towns = np.array(["ayr", "ely", "rye"])[Y]
+    own = towns.copy()
+    own[source.tested_rows(200, source.TEST, source.SEED).argmax()] = "ELY"
+    save_towns("d.csv", own, X[:, 0])
+    hpcdist(f"{TRAIN} d.csv")
+    shutil.rmtree("cache")
+    assert scores("d.csv") == own_scores(40)
+    save_towns("other.csv", np.char.replace(towns, "ayr", "Ayr"), X[:, 1])
+    save_towns("clean.csv", towns, X[:, 0])
+    for command in ("evaluate run --data", "data import -o both.h5 clean.csv"):
+        assert "'Ayr'; write them as the training table does: 'ayr'" in hpcdist(f"{command} other.csv", code=1)
+    save_towns("other.csv", np.char.replace(towns, "ayr", "wem"), X[:, 1])
+    assert scores("other.csv")[0] == 200
 
 
 def test_a_new_run_needs_its_validation_set_and_a_stored_one_does_not():
