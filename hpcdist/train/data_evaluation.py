@@ -92,12 +92,21 @@ def open_for_evaluation(
 def _check_same_split(data: CodeDataset, config: Config, stored: Mapping[str, Any]) -> None:
     """Raise `DataError` if the run's own data function now returns other samples, as after an unseeded split."""
     trained = stored["configuration"]
-    is_own = Path(trained["data"]).name == Path(config.data).name and trained["collate"] == config.collate
+    is_own = _is_own_function(config.data, trained["data"]) and trained["collate"] == config.collate
     if is_own and data.is_repeatable and data.digest != stored["data"]["digest"]:
         raise DataError(
             f"{config.data} returns other samples than in training, so its test set may have been learned; seed its "
             "split, and train again. To score other samples on purpose, return them from a function with another name"
         )
+
+
+def _is_own_function(given: str, own: str) -> bool:
+    """Return whether FILE.py:FUNCTION is the run's `own`: in the same file, or in a namesake if that file is gone."""
+    if not names_code(own):
+        return False
+    (file, function), (own_file, own_function) = (name.rsplit(":", 1) for name in (given, own))
+    has_moved = Path(file).name == Path(own_file).name and not exists(GivenPath(own_file))
+    return function == own_function and (has_moved or _is_same_path(file, own_file))
 
 
 def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any]) -> list[str]:

@@ -299,3 +299,9 @@ def test_the_data_function_of_a_run_must_repeat_its_split():
     hpcdist(f"{TRAIN} own.py:unseeded")
     assert "seed its split" in hpcdist("evaluate run --data own.py:unseeded", code=1)
     assert scores("own.py:another")[0] == 50
+    Path("site").mkdir()
+    shutil.copy("own.py", "site")
+    assert scores("site/own.py:unseeded")[0] == 50
+    assert "seed its split" in hpcdist("evaluate run --data site/../own.py:unseeded", code=1)
+    Path("own.py").unlink()
+    assert "seed its split" in hpcdist("evaluate run --data site/own.py:unseeded", code=1)
