@@ -41,6 +41,7 @@ class CustomModel(Model):
     def __init__(self, model: ArrayModel) -> None:
         super().__init__()
         self._model = model
+        self.may_classify = bool(getattr(model, "predict", None))
         self._initial = {name: on_host(each) for name, each in model.parameters.items()}
         self.shapes = {name: each.shape for name, each in self._initial.items()}
         self.output_axis = guessed_output_axis(self.shapes)

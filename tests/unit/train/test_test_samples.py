@@ -305,3 +305,28 @@ def test_the_data_function_of_a_run_must_repeat_its_split():
     assert "seed its split" in hpcdist("evaluate run --data site/../own.py:unseeded", code=1)
     Path("own.py").unlink()
     assert "seed its split" in hpcdist("evaluate run --data site/own.py:unseeded", code=1)
+
+
+COUNTING = """
+import numpy as np
+
+class Line:
+    parameters = {"slopes": np.zeros(3)}
+
+    def loss_and_gradients(self, weights, x, y):
+        error = x @ weights["slopes"] - y
+        return (error**2).mean(), {"slopes": 0 * error @ x}
+
+class Classifier(Line):
+    def predict(self, weights, x):
+        return x
+"""
+
+
+def test_a_model_with_its_own_loss_may_be_tested_on_new_counts():
+    Path("own.py").write_text(COUNTING)
+    with h5py.File("d.h5", "w") as file:
+        file.update({"train/x": X, "train/y": Y, "test/x": -X, "test/y": Y + 3})
+    hpcdist("train --data d.h5 --steps 2 --model own.py:Line")
+    assert summary()["test_loss"] == pytest.approx(np.mean((Y + 3) ** 2))
+    assert "store them as floats" in hpcdist("train --data d.h5 --model own.py:Classifier --out other", code=1)
