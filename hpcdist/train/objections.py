@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from hpcdist.data.sample_source import VALIDATION
 from hpcdist.errors import SettingError
@@ -14,7 +14,8 @@ from hpcdist.util.user_code import names_code
 def objections(state: RunState) -> Iterator[str]:
     """Yield each reason why a run would not train or score what its user has asked for, with the remedy.
 
-    They refuse a new run. A stored run has its meaning already, so it resumes with them as warnings.
+    They refuse a new run. A stored run has its meaning already, so it resumes with them as warnings. Those to its
+    model refuse it too if the code of the model or the loss has changed.
     """
     config, data = state.config, state.data
     yield from data.objections
@@ -34,7 +35,7 @@ def objections(state: RunState) -> Iterator[str]:
         yield from rule_objections(config.preset, config.rules, config.codec, worker_ranks)
 
 
-def refuse_objections(state: RunState) -> None:
+def refuse_objections(reasons: Iterable[str]) -> None:
     """Raise `SettingError` if there are any."""
-    if found := [*objections(state)]:
+    if found := [*reasons]:
         raise SettingError(". Also, ".join(found))

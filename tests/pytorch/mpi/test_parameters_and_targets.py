@@ -265,6 +265,12 @@ def test_a_stored_run_resumes_despite_an_objection(run, shared, monkeypatch):
     assert "warning: tensors that are tied by their memory alone" in text
 
 
+def test_a_stored_run_does_not_resume_in_new_code_with_an_objection(run, shared):
+    run("Plain", data="labels")
+    with pytest.raises(AgreedError, match="remove its last Softmax"):
+        run("softmax", {"resume": str(shared / "0/checkpoints/step-00000003"), "steps": 5}, data="labels")
+
+
 @pytest.mark.parametrize(
     "model", ["Thawing", "spectral", "Waves", "Forces", "Grid", "masking", "watching", "Temporary"]
 )
