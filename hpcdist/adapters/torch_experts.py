@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from copy import deepcopy
 from itertools import chain
@@ -23,8 +22,6 @@ from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
 
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
 
-logger = logging.getLogger(__name__)
-
 
 class ShardedExperts(nn.Module):
     """The experts of one mixture-of-experts layer. The constructor, the call and its backward pass are collective.
@@ -32,7 +29,8 @@ class ShardedExperts(nn.Module):
     The parameters of other ranks' experts become empty, so that a model and its optimizer have the same entries on any
     number of ranks. Gradients are those of the mean of the ranks' losses, as with DDP, and zero for an idle expert.
 
-    - Initialize or load the experts before you pass them.
+    - Initialize or load the experts before you pass them. The first pass refuses experts that a later initialization
+      has made equal across the ranks.
     - Give the optimizer the empty parameters too; they keep their `ndim`. It must work element by element, as SGD and
       Adam do.
     - All ranks must call the layer equally often, also in evaluation. Give Transformers' `generate` `synced_gpus=True`.
@@ -67,7 +65,8 @@ class ShardedExperts(nn.Module):
         self._dispatchers: dict[tuple[int, torch.dtype], Dispatcher] = {}
         self._checked: list[int] = []  # the latest pass's grad mode, and the IDs of DDP and the parameters
         self._shard(is_new=True)
-        self._distinct = self._count_distinct()
+        self._distinct = len({*chain(*comm.allgather(self._marks()))})
+        self._was_loaded = False
 
     def _shard(self, is_new: bool = False) -> None:
         """Leave each parameter that is not sharded yet only to the rank of its expert. Collective."""
@@ -90,11 +89,24 @@ class ShardedExperts(nn.Module):
                 parameter.data = parameter.data.clone(memory_format=torch.contiguous_format)
             setattr(parameter, WHOLE_SHAPE, shape)
 
-    def _count_distinct(self) -> int:
-        """Return the number of experts that differ in their first weights. Collective."""
+    def _marks(self) -> list[str]:
+        """Return the first weights of each of this rank's experts."""
         own = (self.get_submodule(str(number)).parameters() for number in self.mine)
-        marks = [str([id(each) if each.is_meta else each.flatten()[:8].tolist() for each in expert]) for expert in own]
-        return len({*chain(*self._comm.allgather(marks))})
+        return [str([id(each) if each.is_meta else each.flatten()[:8].tolist() for each in expert]) for expert in own]
+
+    def _load_from_state_dict(self, *arguments: Any, **options: Any) -> None:
+        self._was_loaded = True
+        super()._load_from_state_dict(*arguments, **options)
+
+    def _refuse_late_initialization(self) -> None:
+        """Raise if the ranks have drawn the same random numbers for different experts. Collective."""
+        marks, loaded = zip(*self._comm.allgather((self._marks(), self._was_loaded)), strict=True)
+        is_deliberate = any(loaded) or any(len({*own}) < len(own) for own in marks)
+        if len({*chain(*marks)}) < self._distinct and not is_deliberate:
+            raise ArgumentError(
+                "experts on different ranks have become equal, as happens if they are initialized after sharding; "
+                "initialize them before ShardedExperts(experts), and leave them out of any later initialization"
+            )
 
     def _check(self, parameters: list[nn.Parameter]) -> None:
         """Report changes to the model that would make training wrong. Collective in the first pass."""
@@ -109,8 +121,8 @@ class ShardedExperts(nn.Module):
             raise ArgumentError(f"DDP mixes {min(mixed)} with the other ranks' experts; {remedy}")
         if torch.is_grad_enabled() and not all(hasattr(each, WHOLE_SHAPE) for each in parameters):
             raise ArgumentError(f"an expert has new parameters, which are not sharded; {remedy}, even without DDP")
-        if not self._dispatchers and self._count_distinct() < self._distinct and self._comm.rank == 0:
-            logger.warning("hpcdist: warning: some experts have become equal; initialize them before ShardedExperts")
+        if not self._dispatchers:
+            self._refuse_late_initialization()
         self._checked = checked
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShardedExperts:

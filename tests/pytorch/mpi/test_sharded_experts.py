@@ -191,13 +191,29 @@ def test_experts_that_ddp_would_mix_are_refused():
 
 
 @pytest.mark.mpi(min_size=2)
-def test_late_parameters_and_a_late_initialization_are_reported_in_the_first_pass(caplog):
+def test_late_parameters_are_refused_in_the_first_training_pass():
     model = mixture(COMM)
-    for parameter in model.parameters():
-        nn.init.normal_(parameter)
     replace_an_expert(model)
     with torch.no_grad():
         loss_of(model, 0)
-    assert "have become equal" in COMM.bcast(caplog.text)
     with pytest.raises(hpcdist.ArgumentError, match="has new parameters"):
         loss_of(model, 0)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("each_rank", [1, 2])
+def test_a_late_initialization_is_refused_but_equal_experts_may_be_loaded(each_rank):
+    model = mixture(COMM, (max(3, each_rank * SIZE),))
+    for parameter in model.parameters():
+        nn.init.normal_(parameter)
+    with pytest.raises(hpcdist.ArgumentError, match="have become equal"):
+        loss_of(model, 0)
+    model.load_state_dict(model.state_dict())
+    assert loss_of(model, 0).isfinite()
+
+
+def test_all_experts_may_be_given_the_same_weights():
+    model, whole = (mixture(comm, (2 * SIZE + 1,)) for comm in (COMM, None))
+    for parameter in (*model[1].experts.parameters(), *whole[1].experts.parameters()):
+        nn.init.constant_(parameter, 0.1)
+    torch.testing.assert_close(loss_of(model, 0), loss_of(whole, 0))
