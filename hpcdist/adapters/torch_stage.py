@@ -154,6 +154,11 @@ class TorchStage:
         """Drop the autograd graph of micro-batch `number`, which will have no backward pass."""
         del self._passed[number]
 
+    def sample_weights(self) -> list[float]:
+        """Return a few values of each trained parameter."""
+        tensors = (each.detach().flatten() for each in self.module.parameters() if each.requires_grad)
+        return [value for tensor in tensors for value in tensor[:: len(tensor) // 16 + 1].tolist()]
+
 
 def _takes(forward: Callable[..., Any], arguments: tuple[Tensor, ...]) -> bool:
     try:

@@ -99,3 +99,8 @@ class Pace:
         is_probe_due = self._samples % SAMPLES_PER_PROBE == 0
         wanted = 0.0 if is_probe_due else min(per_step, self._probed) / self._polls_per_step
         self.interval = min(max(wanted, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+
+
+def is_check_due(count: int, period: int) -> bool:
+    """Return whether a costly check should run in call `count`: at 0, at powers of two, and once per `period`."""
+    return count.bit_count() <= 1 or count % period == 0

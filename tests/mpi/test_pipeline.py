@@ -1,12 +1,13 @@
 """Pipeline parallelism over MPI: every schedule gives bitwise the same gradients as a single rank."""
 
 import time
+from contextlib import closing
 from itertools import pairwise
 
 import numpy as np
 import pytest
 
-from hpcdist.errors import AgreedError
+from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.models.layers import Linear, ReLU
 from hpcdist.models.model import Model, cross_entropy
 from hpcdist.optim.layers import views
@@ -80,6 +81,34 @@ def test_gradients_are_bitwise_equal_to_a_single_rank(comm, extra):
             np.testing.assert_array_equal(got, gradient, err_msg=name)
             seen = {number: loss for part in comm.allgather(losses) for number, loss in part.items()}
             assert {number: seen[number] for number in numbers} == wanted
+
+
+@pytest.mark.ranks(2, 4)
+def test_dualpipe_trains_one_model_or_refuses(comm):
+    order = make("dualpipe", comm.size, 2 * comm.size)
+    expected = np.random.default_rng(9).normal(0, 0.5, model().size)
+
+    def train(is_summed):
+        stages = stages_of(model(), expected.copy(), order, comm.rank)
+        with closing(Pipeline(comm, order, stages)) as pipeline:
+            for _ in range(4):
+                pipeline(lambda number: samples(number)[0], loss)
+                parts = comm.allgather({number: stage.gradients for number, stage in stages.items()})
+                gradients = {number: each for part in parts for number, each in part.items()}
+                for number, stage in stages.items():
+                    twin = gradients[(number + order.depth) % len(gradients)]
+                    for name, gradient in stage.gradients.items():
+                        stage.weights[name] -= 0.001 * (gradient + twin[name] if is_summed else gradient)
+                    stage.gradient[:] = 0
+        return {name: weight for stage in stages.values() for name, weight in stage.weights.items()}
+
+    with pytest.raises(ArgumentError, match="are replicas, but their weights differ"):
+        train(is_summed=False)
+    trained = train(is_summed=True)
+    for _ in range(4):
+        expected -= 0.001 * alone(expected, range(2 * comm.size))[0]
+    for name, weight in trained.items():
+        np.testing.assert_allclose(weight, views(expected, model().shapes)[name], atol=1e-12)
 
 
 def test_rank_delays_do_not_change_the_gradients(comm):
