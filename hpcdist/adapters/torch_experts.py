@@ -4,23 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from copy import deepcopy
+from functools import cache
 from itertools import chain
 from typing import Any
+from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from mpi4py import MPI
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from hpcdist.adapters.arrays import to_tensor
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import ArgumentError
-from hpcdist.mpi.collective_errors import agree_on
+from hpcdist.mpi.collective_errors import agree_on, waiting_for_all
 from hpcdist.mpi.world import guard
 from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
+from hpcdist.sgd.loop.drift import WITH_EXPERTS
+from hpcdist.util.backoff import is_check_due
 
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
+
+PASSES_PER_CHECK = 64
+# For each DDP model: the layer that keeps samples of its replicated gradients, and the sampled parameters.
+_SAMPLED: WeakKeyDictionary[nn.Module, tuple[ShardedExperts, list[nn.Parameter]]] = WeakKeyDictionary()
 
 
 class ShardedExperts(nn.Module):
@@ -34,7 +44,8 @@ class ShardedExperts(nn.Module):
     - Give the optimizer the empty parameters too; they keep their `ndim`. It must work element by element, as SGD and
       Adam do.
     - All ranks must call the layer equally often, also in evaluation. Give Transformers' `generate` `synced_gpus=True`.
-    - Clip with this module's `clip_grad_norm_`, and use no `GradScaler`, which sees only one rank's experts.
+    - Clip with this module's `clip_grad_norm_`, and use no `GradScaler`, which sees only one rank's experts. A pass
+      refuses within 64 calls after the ranks have scaled DDP's gradients by different factors.
     - Call `exclude_from_ddp` on all ranks after the last change to the model.
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
       and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`.
@@ -67,6 +78,8 @@ class ShardedExperts(nn.Module):
         self._shard(is_new=True)
         self._distinct = len({*chain(*comm.allgather(self._marks()))})
         self._was_loaded = False
+        self._passes = 0
+        self._samples: dict[int, Tensor] = {}  # of the gradients in each optimizer step, by the pass before it
 
     def _shard(self, is_new: bool = False) -> None:
         """Leave each parameter that is not sharded yet only to the rank of its expert. Collective."""
@@ -123,7 +136,25 @@ class ShardedExperts(nn.Module):
             raise ArgumentError(f"an expert has new parameters, which are not sharded; {remedy}, even without DDP")
         if not self._dispatchers:
             self._refuse_late_initialization()
+        if ddp and (ddp not in _SAMPLED or _SAMPLED[ddp][0] is self):
+            trained = (each for each in ddp.parameters() if each.requires_grad and not hasattr(each, WHOLE_SHAPE))
+            _SAMPLED[ddp] = self, sorted(trained, key=Tensor.numel)[:4]
+            _hook_optimizers()
         self._checked = checked
+
+    def _compare_ranks(self) -> None:
+        """Refuse what the ranks have done differently since the last comparison. Collective."""
+        own = {key: (sample.tolist(), torch.finfo(sample.dtype).eps) for key, sample in self._samples.items()}
+        self._samples.clear()
+        with waiting_for_all(self._comm, "call a layer of experts"):
+            first = self._comm.bcast(own)
+            has_drifted = any(_is_multiple(*own[key], first[key][0]) for key in own.keys() & first.keys())
+            drifted = self._comm.allgather(has_drifted)
+        if any(drifted):
+            raise ArgumentError(
+                "the ranks have drifted apart, because they have scaled the same gradients by different factors. "
+                f"{WITH_EXPERTS}"
+            )
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShardedExperts:
         """Return a copy, such as an EMA, on the same communicator. PyTorch's own would drop the parameters' marks."""
@@ -144,6 +175,9 @@ class ShardedExperts(nn.Module):
         """
         parameters = [*self.parameters()]
         self._check(parameters)
+        self._passes += 1
+        if self._comm.size > 1 and is_check_due(self._passes, PASSES_PER_CHECK):
+            self._compare_ranks()
         tokens = x.flatten(0, -2)
         weights = weights.flatten(0, -2).float()
         if (key := (x.shape[-1], x.dtype)) not in self._dispatchers:
@@ -155,6 +189,33 @@ class ShardedExperts(nn.Module):
         # The empty slice and the parameters keep every rank in the backward pass, even one without any token.
         combined = _Combine.apply(batch, self._comm.size, torch.cat([inputs[:0], *outputs]), weights, *parameters)
         return combined.view(x.shape)
+
+
+@cache
+def _hook_optimizers() -> None:
+    """Sample the gradients in each optimizer step. This cannot communicate: a scaler skips steps on some ranks."""
+
+    @torch._disable_dynamo
+    def sample(optimizer: Optimizer, *_: object) -> None:
+        for layer, parameters in _SAMPLED.values():
+            stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
+            gradients = [each.grad for each in parameters if id(each) in stepped and each.grad is not None]
+            if dense := [each.detach().flatten()[:16] for each in gradients if not each.is_sparse]:
+                layer._samples.setdefault(layer._passes, torch.cat([each.to(dense[0].device) for each in dense]))
+
+    register_optimizer_step_pre_hook(sample)
+
+
+def _is_multiple(values: list[float], epsilon: float, others: list[float]) -> bool:
+    """Return whether one factor other than 1 relates two gradients. Those of local SGD differ in direction too."""
+    if len(values) != len(others) or len({*map(abs, others)}) < 8:  # too few values rule out no coincidence
+        return False
+    own, other = np.array(values), np.array(others)
+    tolerance = max(2 * epsilon, 1e-5)
+    with np.errstate(all="ignore"):  # an overflow is no evidence
+        factor = np.linalg.norm(own) / np.linalg.norm(other)
+        is_parallel = (abs(own - factor * other) <= tolerance * abs(own)).all()
+    return bool(is_parallel and 0 < factor < np.inf and abs(factor - 1) > tolerance)
 
 
 def _array(tensor: Tensor) -> Any:

@@ -97,6 +97,42 @@ def test_only_pytorchs_clipping_is_refused(shared_folder, caplog):
         )
 
 
+def train_without_run(way, dtype=torch.float32):
+    model = mixture(COMM).to(dtype)
+    ddp = DistributedDataParallel(exclude_from_ddp(model))
+    optimizer = torch.optim.SGD(ddp.parameters(), 0.1)
+    scaler = torch.amp.GradScaler("cpu", enabled=way == "scaler")
+    for step in range(8):
+        optimizer.zero_grad()
+        with ddp.no_sync() if way == "local SGD" else nullcontext():
+            scaler.scale(loss_of(ddp, step, RANK, SIZE)).backward()
+        if way == "scaler" and step == 2 and RANK == 0:
+            next(each for each in model[1].experts.parameters() if each.numel()).grad.fill_(torch.inf)
+        if way == "local SGD" or (way == "one clip" and step == 4):
+            nn.utils.clip_grad_norm_(ddp.parameters(), 0.01)
+        if way == "noise":
+            clip_grad_norm_(ddp.parameters(), 0.01)
+            model[-1].bias.data += 0.01 * RANK
+        scaler.step(optimizer)
+        scaler.update()
+    return model[-1].bias.tolist()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("way", ["one clip", "scaler"])
+def test_gradients_that_the_ranks_scale_differently_are_refused_without_run(way):
+    with pytest.raises(hpcdist.ArgumentError, match="by different factors"):
+        train_without_run(way)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("way", ["local SGD", "noise"])
+def test_replicated_weights_may_differ_on_purpose(way, dtype):
+    first, *others = COMM.allgather(train_without_run(way, dtype))
+    assert first not in others
+
+
 @pytest.mark.mpi(min_size=2)
 def test_decay_groups_and_an_average_of_the_weights_resume_on_one_rank(shared_folder):
     def start(comm):
