@@ -162,6 +162,28 @@ def test_residuals_survive_changes_of_the_loss_scale(group, codec, was_saved_wit
     assert ddp.module.weight.flatten().tolist() == pytest.approx([-1] * 1024, abs=1e-5)
 
 
+@pytest.mark.parametrize("cause", ["overflow", "growth"])
+def test_a_scaler_that_was_not_passed_is_refused_before_it_distorts_residuals(cause):
+    def train_scaled(codec):
+        ddp, state = hooked(codec)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+        scaler = torch.amp.GradScaler("cpu", growth_interval=3 if cause == "growth" else 100)
+        for step in range(3):
+            optimizer.zero_grad()
+            factor = torch.inf if (cause, step) == ("overflow", 2) else 1
+            scaler.scale(loss_of(ddp, batch(step)) * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        return ddp, state
+
+    train(train_scaled("bfloat16")[0], range(1))  # it has no residuals
+    train(hooked("topk:0.2")[0], range(2))  # the scalers belong to other models
+    ddp, state = train_scaled("topk:0.2")
+    with pytest.raises(ArgumentError, match="scaler=scaler"):
+        train(ddp, range(1))
+    assert state.step == (3 if cause == "growth" else 2)
+
+
 @pytest.mark.parametrize("codec", ["onebit", "powersgd", "topk:0.2"])
 def test_error_feedback_loses_nothing_of_a_parameter_that_is_seldom_used(codec):
     direction = torch.randn(10, 30, generator=torch.Generator().manual_seed(0))
