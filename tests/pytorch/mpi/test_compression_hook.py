@@ -128,6 +128,17 @@ def test_an_overflow_on_one_rank_reaches_all_and_leaves_the_state_unchanged():
     assert torch.equal(train(ddp, range(2, 4)), train(reference, range(4)))
 
 
+@pytest.mark.parametrize(("codec", "momentum", "warns"), [("onebit", 0.9, 1), ("onebit", 0.7, 0), ("topk", 0.9, 0)])
+def test_onebit_warns_of_a_high_momentum(codec, momentum, warns, caplog):
+    ddp, state = hooked(codec)
+    notes.forget()
+    torch.optim.SGD(mlp().parameters(), lr=0.1, momentum=0.99).step()
+    loss_of(ddp, batch(0)).backward()
+    torch.optim.SGD(ddp.parameters(), lr=0.1, momentum=momentum).step()
+    assert caplog.text.count("at a momentum of") == (warns if RANK == 0 else 0)
+    state.close()
+
+
 def test_misuse_is_refused():
     with pytest.raises(ValueError, match="must be a DistributedDataParallel"):
         CompressionState(mlp(), "onebit")
