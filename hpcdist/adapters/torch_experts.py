@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
+import threading
+from collections import OrderedDict
 from collections.abc import Iterable
 from copy import deepcopy
 from functools import cache
 from itertools import chain
+from traceback import walk_stack
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -29,6 +33,10 @@ from hpcdist.util.backoff import is_check_due
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
 
 PASSES_PER_CHECK = 64
+HOW_TO_SAVE = (
+    'Save with hpcdist.Run("out", model=ddp, optimizer=optimizer), from which `hpcdist checkpoint export out model.pt` '
+    "writes the whole state dict"
+)
 # For each DDP model: the layer that keeps samples of its replicated gradients, and the sampled parameters.
 _SAMPLED: WeakKeyDictionary[nn.Module, tuple[ShardedExperts, list[nn.Parameter]]] = WeakKeyDictionary()
 
@@ -48,7 +56,8 @@ class ShardedExperts(nn.Module):
       refuses within 64 calls after the ranks have scaled DDP's gradients by different factors.
     - Call `exclude_from_ddp` on all ranks after the last change to the model.
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
-      and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`.
+      and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` is
+      refused. So is a `torch.save` on only some ranks, but by one of the next 64 calls, so not after the last call.
     - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
       ranks.
 
@@ -79,6 +88,9 @@ class ShardedExperts(nn.Module):
         self._distinct = len({*chain(*comm.allgather(self._marks()))})
         self._was_loaded = False
         self._passes = 0
+        self._saves = _Saves()
+        if comm.size > 1:
+            self.register_state_dict_post_hook(_watch_state_dict)
         self._samples: dict[int, Tensor] = {}  # of the gradients in each optimizer step, by the pass before it
 
     def _shard(self, is_new: bool = False) -> None:
@@ -149,7 +161,13 @@ class ShardedExperts(nn.Module):
         with waiting_for_all(self._comm, "call a layer of experts"):
             first = self._comm.bcast(own)
             has_drifted = any(_is_multiple(*own[key], first[key][0]) for key in own.keys() & first.keys())
-            drifted = self._comm.allgather(has_drifted)
+            reports = self._comm.allgather((has_drifted, self._saves.has_gaps, self._saves.has_own or not self.mine))
+        drifted, gaps, saved = zip(*reports, strict=True)
+        if any(gaps) and not all(saved):
+            raise ArgumentError(
+                f"rank {gaps.index(True)} has saved a state_dict(), which has only its own experts, but rank "
+                f"{saved.index(False)} has saved none. {HOW_TO_SAVE}"
+            )
         if any(drifted):
             raise ArgumentError(
                 "the ranks have drifted apart, because they have scaled the same gradients by different factors. "
@@ -189,6 +207,56 @@ class ShardedExperts(nn.Module):
         # The empty slice and the parameters keep every rank in the backward pass, even one without any token.
         combined = _Combine.apply(batch, self._comm.size, torch.cat([inputs[:0], *outputs]), weights, *parameters)
         return combined.view(x.shape)
+
+
+class _Saves:
+    """What a rank has saved of a layer. The ranks compare this later, because each may write a file of its own.
+
+    Attributes:
+        has_own: Whether it has pickled any entry of a state dict.
+        has_gaps: Whether `torch.save` has written an empty entry for another rank's trained parameter.
+    """
+
+    has_own = False
+    has_gaps = False
+
+
+class _Tag:
+    """An attribute of a state dict's tensor that notes when the tensor is pickled."""
+
+    def __init__(self, saves: _Saves, is_gap: bool) -> None:
+        self._saves = saves
+        self._is_gap = is_gap
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _Tag:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._saves.has_own = True
+        # With saves in the background, the other ranks' threads may only be late.
+        if self._is_gap and threading.current_thread() is threading.main_thread() and "torch" in _callers("save"):
+            self._saves.has_gaps = True
+        return OrderedDict, ()  # which `weights_only` accepts
+
+
+def _watch_state_dict(layer: ShardedExperts, state: dict[str, Any], prefix: str, _: object) -> None:
+    """Refuse `save_pretrained` if it would lose experts, and tag the layer's entries for `torch.save`."""
+    savers = _callers("save_pretrained") & {"transformers", "diffusers", "huggingface_hub", "peft"}
+    for name, parameter in layer.named_parameters():
+        is_missing = parameter.shape != getattr(parameter, WHOLE_SHAPE, parameter.shape)
+        if is_missing and savers and (parameter.requires_grad or savers != {"peft"}):  # PEFT omits frozen weights
+            raise ArgumentError(
+                f"save_pretrained would write {prefix}{name} as an empty tensor, because another rank has that expert. "
+                f"{HOW_TO_SAVE}, or call `save` of jobscripts/torch_moe.py on all ranks"
+            )
+        if type(entry := state.get(prefix + name)) is Tensor:
+            vars(entry)["_hpcdist_tag"] = _Tag(layer._saves, is_missing and parameter.requires_grad)
+
+
+def _callers(function: str) -> set[str]:
+    """Return the packages whose functions of this name are on the call stack."""
+    frames = (frame for frame, _ in walk_stack(inspect.currentframe()) if frame.f_code.co_name == function)
+    return {frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames}
 
 
 @cache

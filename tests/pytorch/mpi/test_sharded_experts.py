@@ -1,6 +1,9 @@
 """`ShardedExperts` beside DDP follows one process, and resumes through `Run` on other numbers of ranks."""
 
+import copy
+import io
 from contextlib import nullcontext
+from types import FunctionType
 
 import pytest
 import torch
@@ -179,6 +182,38 @@ def test_clipping_returns_pytorchs_norm(norm_type):
     norm = clip_grad_norm_(model.parameters(), 0.01, norm_type=norm_type)
     torch.testing.assert_close(norm, nn.utils.clip_grad_norm_(whole.parameters(), 0.01, norm_type))
     assert_own_are_close(*([each.grad for each in net.parameters()] for net in (model, whole)))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("way", ["rank 0", "each rank", "gathered"])
+def test_a_state_dict_that_only_rank_0_saves_is_refused(way):
+    model, file = mixture(COMM), io.BytesIO()
+    state = copy.deepcopy(model.state_dict())
+    if way == "gathered" and (parts := COMM.gather(state)):
+        state = {key: max((part[key] for part in parts), key=torch.numel) for key in state}
+    if RANK == 0 or way == "each rank":
+        torch.save(state, file)
+    if way == "rank 0":
+        with pytest.raises(hpcdist.ArgumentError, match=r"rank 1 has saved none\. Save with hpcdist\.Run"):
+            loss_of(model, 0)
+        return
+    loss_of(model, 0)
+    if file.tell():
+        expected = (model if way == "each rank" else mixture(None)).state_dict()
+        torch.testing.assert_close(torch.load(io.BytesIO(file.getvalue()), weights_only=True), expected, rtol=0, atol=0)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("is_trained", [False, True])
+@pytest.mark.parametrize("package", ["transformers", "peft"])
+def test_save_pretrained_is_refused_if_it_would_write_empty_experts(package, is_trained):
+    def save_pretrained(model):
+        return model.state_dict()
+
+    save = FunctionType(save_pretrained.__code__, {"__name__": f"{package}.model"})
+    is_right = package == "peft" and not is_trained
+    with nullcontext() if is_right else pytest.raises(hpcdist.ArgumentError, match="as an empty tensor"):
+        save(mixture(COMM).requires_grad_(is_trained))
 
 
 def test_experts_that_cannot_be_sharded_are_refused():
