@@ -55,6 +55,25 @@ def test_weights_that_differ_between_the_ranks_are_refused(shard, write):
     assert weights["w"][17] == pytest.approx(first - 1)
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("steps", [0, 3])
+def test_shards_refuse_a_small_write_in_place_at_the_start_or_in_every_step(steps):
+    weights = {"w": np.ones(3000)}
+
+    def write_and_step():
+        for _ in range(2):
+            if COMM.rank == 0:
+                weights["w"][17] = 0
+            optimizer.step({"w": np.ones(3000)})
+
+    with sgd(weights, shard=True) as optimizer:
+        for _ in range(steps):
+            optimizer.step({"w": np.ones(3000)})
+        with pytest.raises(ArgumentError, match="the weights of rank 1 differ"):
+            write_and_step()
+        assert optimizer.steps == (4 if steps else 0)
+
+
 @pytest.mark.parametrize("shard", [False, True])
 def test_one_rank_may_evaluate_an_average_and_put_copies_back(shard):
     weights = {"w": np.zeros(30)}
