@@ -1,11 +1,12 @@
-"""Record the definitions that a function depends on, and check cheaply that the user has not changed them.
+"""Record the definitions that a function depends on, and check that the user has not changed them.
 
 Finding them means reading bytecode and following references, which is done once per trace. The result is a flat list
 of places (global variables, closure cells, attributes, items) with the value that each held. A call only compares them.
 
-To keep the check for changes cheap, the client misses in-place changes to tensors, random generators, NumPy arrays
-above 4 KiB and large containers, so assign a copy instead. It also misses whatever a function reaches only through
-`eval`, `globals()` or `importlib.import_module`.
+Every call hashes the arrays and tensors among them and compares the items of the containers, so pass large data as
+sharded arrays. The client misses changes to the state of random generators and other compiled objects, and to files
+that are mapped read-only. It also misses whatever a function reaches only through `eval`, `globals()` or
+`importlib.import_module`.
 
 Each program has its own copy of the variables on each host, until the client closes. A change causes a new trace, which
 is slow and resets any state in them.
@@ -14,30 +15,31 @@ is slow and resets any state in them.
 from __future__ import annotations
 
 import dis
+import pickle
 import re
 import site
 import sys
 import sysconfig
 from argparse import Namespace
+from array import ArrayType
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from importlib.util import resolve_name
-from operator import call, getitem, is_
+from operator import call, is_
 from threading import RLock
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
 from hpcdist.controller.trace import Placed, Sharded
+from hpcdist.device import accelerator_of
+from hpcdist.device.transfers import on_host
 from hpcdist.util.paths import PACKAGE
-
-MAX_ITEMS = 256  # of a larger container, only the length is compared
-MAX_TOTAL_ITEMS = 2048  # over all containers of one trace
-MAX_BYTES = 4096  # a larger array is compared by identity only
 
 _MISSING = object()
 _SCALARS = {type(None), bool, int, float, complex, str, bytes}
@@ -88,8 +90,8 @@ class Definitions:
 
     def are_current(self) -> bool:
         """Return whether every definition is unchanged. This runs on every call of a program."""
-        for _, read, value in self._contents:  # first, because it includes the lengths of lists
-            if read() != value:
+        for _, read, value in self._contents:
+            if not _same(read(), value):
                 return False
         reads, values = self._reads
         if all(map(is_, map(call, reads), values)):
@@ -101,12 +103,8 @@ class Definitions:
 
     def _changes(self) -> dict[Hashable, Any]:
         """Return the recorded value of each place that has changed."""
-        changes = {address: value for address, read, value in self._contents if read() != value}
-        for address, read, value in self._bindings:
-            with suppress(IndexError):  # the list's new length is among the changes
-                if not _same(read(), value):
-                    changes[address] = value
-        return changes
+        places = (*self._contents, *self._bindings)
+        return {address: value for address, read, value in places if not _same(read(), value)}
 
 
 @contextmanager
@@ -135,7 +133,7 @@ def _same(first: Any, second: Any) -> bool:
     if kind is not type(second):
         return False
     if kind is tuple:
-        return len(first) == len(second) and all(map(_same, first, second))
+        return len(first) == len(second) and (all(map(is_, first, second)) or all(map(_same, first, second)))
     if isinstance(first, np.number):
         return first.dtype == second.dtype and first.tobytes() == second.tobytes()
     if kind in (float, complex):
@@ -191,8 +189,34 @@ def _cell_contents(cell: CellType) -> Any:
         return _MISSING
 
 
-def _array_state(array: np.ndarray) -> tuple[Any, ...]:
-    return array.shape, array.tobytes()
+def _items(container: Any) -> tuple[Any, ...]:
+    if isinstance(container, np.ndarray):
+        return container.shape, *np.asarray(container).ravel().tolist()
+    return (*container, *dict.values(container)) if isinstance(container, dict) else tuple(container)
+
+
+def _array_state(array: Any) -> tuple[Any, ...]:
+    values = on_host(array)
+    return values.shape, values.strides, values.dtype.str, xxh3_64_intdigest(values.ravel("K").view(np.uint8).data)
+
+
+def _tensor_state(tensor: Any) -> tuple[Any, ...]:
+    """Hash a tensor's values. Its version counter would miss writes through `.data` or NumPy."""
+    torch = sys.modules["torch"]
+    if torch.nn.parameter.is_lazy(tensor):
+        return ()
+    try:
+        data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+    except (RuntimeError, TypeError):  # not a plain block of memory: sparse, for example
+        data = pickle.dumps(tensor)
+    return tuple(tensor.shape), str(tensor.dtype), xxh3_64_intdigest(data)
+
+
+def _mapping_mode(array: Any) -> str | None:
+    """Return the mode of the `numpy.memmap` that holds an array's values, if there is one."""
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array.mode if isinstance(array, np.memmap) else None
 
 
 class _Search:
@@ -200,7 +224,7 @@ class _Search:
 
     Attributes:
         bindings: Places whose values are compared by identity.
-        contents: Places whose values are compared by equality: lengths, sets and the bytes of small arrays.
+        contents: Places whose values are computed anew for each comparison: lengths, items and hashes.
         imports: See `Definitions`.
     """
 
@@ -208,7 +232,7 @@ class _Search:
         self.bindings: list[_Place] = []
         self.contents: list[_Place] = []
         self.imports: dict[str, None] = {}
-        self._queue, self._budget = deque(roots), MAX_TOTAL_ITEMS
+        self._queue = deque(roots)
         self._addresses: set[Hashable] = set()
         self._names: set[str] = set()
         # Of the user's modules, classes and objects, only the attributes that some code names are followed. Otherwise
@@ -255,14 +279,8 @@ class _Search:
                 self._namespaces.append((vars(value), vars(value)))
         elif issubclass(kind, type):
             self._class(value)
-        elif issubclass(kind, np.ndarray):
-            if value.nbytes <= MAX_BYTES:
-                self._compare(value, _array_state, value)
-        elif kind is bytearray:
-            self._compare(value, bytes if len(value) <= MAX_BYTES else len, value)
         else:
-            if issubclass(kind, (tuple, list, dict, set, deque)):
-                self._container(value)
+            self._data(value)
             if str(kind.__module__).partition(".")[0] not in _OPAQUE:
                 self._object(value)
 
@@ -300,22 +318,21 @@ class _Search:
             if type(value) is FunctionType and (called_by_library or name.startswith("__")):
                 self._item(kind, namespace, name)
 
-    def _container(self, container: Any) -> None:
-        if not isinstance(container, tuple):
-            self._compare(container, len, container)
-        if len(container) > min(MAX_ITEMS, self._budget):
-            return
-        self._budget -= len(container)
-        if isinstance(container, tuple):
-            self._queue += container
-        elif isinstance(container, set):
-            self._compare(container, frozenset, container)
-        elif isinstance(container, dict):
-            for key in [*container]:
-                self._item(container, container, key)
-        else:
-            for index in range(len(container)):
-                self._bind(container, index, partial(getitem, container, index))
+    def _data(self, value: Any) -> None:
+        kind = type(value)
+        is_numpy = issubclass(kind, np.ndarray)
+        if issubclass(kind, (tuple, frozenset)):
+            self._queue += value
+        elif issubclass(kind, (list, dict, set, deque)) or (is_numpy and value.dtype.hasobject):
+            self._compare(value, _items, value)
+            self._queue += self.contents[-1].value
+        elif is_numpy or accelerator_of(value):
+            if _mapping_mode(value) != "r":
+                self._compare(value, _array_state, value)
+        elif issubclass(kind, (bytearray, ArrayType)):
+            self._compare(value, xxh3_64_intdigest, value)
+        elif issubclass(kind, getattr(sys.modules.get("torch"), "Tensor", ())):
+            self._compare(value, _tensor_state, value)
 
     def _object(self, value: Any) -> None:
         kind = type(value)

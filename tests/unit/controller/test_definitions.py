@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcdist import ArgumentError, controller
-from hpcdist.controller import definitions, shipping
+from hpcdist.controller import shipping
 from hpcdist.controller.api import ArrayFuture, BaseClient
 from hpcdist.controller.resources import Slice
 
@@ -180,12 +180,47 @@ def test_an_earlier_program_keeps_its_own_copy_of_a_class(notebook):
     assert notebook.client._submit(earlier.registered, [notebook.variables["x"]])[0].values == 1
 
 
-def test_the_limit_of_changes_in_place_is_as_documented(notebook):
-    assert (definitions.MAX_BYTES, definitions.MAX_ITEMS, definitions.MAX_TOTAL_ITEMS) == (4096, 256, 2048)
-    notebook.run("w = np.ones(513)\ng = sharded(lambda x: x + w[0]).on(d)\ng(x)\nw += 1")
-    assert notebook.value() == 1
-    notebook.run("w = w.copy()")
-    assert notebook.value() == 2
+IN_PLACE = {  # a value of n items, an expression that is 1, and a statement that makes the expression 2
+    "array": ("np.ones(n)", "w[-1]", "w[-1] = 2"),
+    "transposed": ("np.ones((n, 2)).T", "w[1, -1]", "w[1, -1] = 2"),
+    "read-only view": ("np.broadcast_to(v := np.ones(n), (2, n))", "w[1, -1]", "v[-1] = 2"),
+    "dates": ("np.ones(n, 'M8[s]')", "w.view('i8')[-1]", "w[-1] = 2"),
+    "mask": ("np.ma.array(np.ones(n), mask=np.zeros(n))", "1 + w.mask[-1]", "w[-1] = np.ma.masked"),
+    "objects": ("np.array([{0: 1} for _ in range(n)])", "w[-1][0]", "w[-1][0] = 2"),
+    "mapped file": ("np.memmap('w', 'f8', 'w+', shape=n)", "1 + w[-1]", "w[-1] = 1"),
+    "bytearray": ("bytearray([1] * n)", "w[-1]", "w[-1] = 2"),
+    "array.array": ("__import__('array').array('d', [1] * n)", "w[-1]", "w[-1] = 2"),
+    "list": ("[1] * n", "w[-1]", "w[-1] = 2"),
+    "nested": ("tuple([1] for _ in range(n))", "w[-1][0]", "w[-1][0] = 2"),
+    "dict": ("dict.fromkeys(range(n), 1)", "w[0]", "w[0] = 2"),
+    "set": ("{1, *range(-n, 0)}", "max(w)", "w ^= {1, 2}"),
+}
+
+
+@pytest.mark.parametrize("size", [1, 5000])
+@pytest.mark.parametrize("kind", IN_PLACE)
+def test_a_change_in_place_is_seen_at_any_size(notebook, kind, size):
+    value, expression, change = IN_PLACE[kind]
+    notebook.run(f"n = {size}\nw = {value}\ng = sharded(lambda x: x + ({expression})).on(d)")
+    assert [notebook.value(), notebook.value()] == [1, 1]
+    notebook.run(change)
+    assert [notebook.value(), notebook.value(), notebook.client.traced] == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        ("torch.ones(5000)", "w.numpy()[-1] = 2"),
+        ("torch.nn.Parameter(torch.ones(5000, 2, dtype=torch.bfloat16)[:, 0])", "w.data[-1] = 2"),
+        ("torch.ones(5000).to_sparse()", "w.values()[-1] = 2"),
+    ],
+)
+def test_a_change_of_a_tensor_is_seen(notebook, value, change):
+    notebook.variables["torch"] = pytest.importorskip("torch")
+    notebook.run(f"w = {value}\ng = sharded(lambda x: x + w.to_dense()[-1].item()).on(d)")
+    assert [notebook.value(), notebook.value()] == [1, 1]
+    notebook.run(change)
+    assert [notebook.value(), notebook.value(), notebook.client.traced] == [2, 2, 2]
 
 
 @pytest.mark.parametrize(
