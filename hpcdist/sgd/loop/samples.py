@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import sys
+import weakref
 from typing import Any
 
 import numpy as np
 
 NBYTES = 16 << 10  # of a sample
 OWNED_BY_CUPY = ("Memory", "PooledMemory", "ManagedMemory", "MemoryAsync")
+
+# PyTorch's own storages are resizable, but only until NumPy has seen them.
+_owned_by_torch: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def sample_of(array: Any) -> bytes | None:
@@ -31,7 +35,10 @@ def sample_of_tensor(tensor: Any) -> bytes | None:
     is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout is torch.strided
     if not is_plain or tensor.requires_grad or tensor.is_inference() or not tensor.is_contiguous():
         return None
-    return repr(tensor.view(-1)[:: _stride(tensor)].tolist()).encode() if tensor.untyped_storage().resizable() else None
+    storage = tensor.untyped_storage()
+    if storage.resizable():
+        _owned_by_torch.add(storage)
+    return repr(tensor.view(-1)[:: _stride(tensor)].tolist()).encode() if storage in _owned_by_torch else None
 
 
 def sample_of_text(text: str | bytes) -> str:

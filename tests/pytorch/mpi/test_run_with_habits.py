@@ -233,3 +233,18 @@ def test_a_kept_tensor_can_still_be_resized(shared_folder):
 
     stopped(train, shared_folder, 2, COMM)
     assert finished(train, shared_folder) == [0, 0, 1, 2, 3]
+
+
+def test_a_tensor_that_numpy_has_seen_does_not_count_as_changed(shared_folder, caplog):
+    def train(folder, tick):
+        x, y, weights = torch.arange(4.0), torch.arange(4.0), torch.zeros(1)
+        run = hpcdist.Run(folder, weights=weights)
+        for _ in run.epochs(2):
+            for i, batch in run.enumerate(x):
+                weights += batch * y.numpy()[i]
+                tick(run)
+        return weights.item()
+
+    stopped(train, shared_folder, 6, COMM)
+    assert finished(train, shared_folder) == 28
+    assert "warning" not in COMM.bcast(caplog.text)
