@@ -119,3 +119,18 @@ def test_pipeline_stages_of_one_shape_draw_no_warning(shared, caplog):
 def test_parts_may_differ_on_purpose(shared, caplog):
     weights = own()
     assert not warnings_of(shared, caplog, lambda run: weights.fill(COMM.rank + 1), w=weights, may_differ=["w"])
+
+
+@pytest.mark.parametrize("save_every", [5, 99], ids=["in the loop", "at its end"])
+def test_a_relaunch_fails_as_the_save_did_unless_the_parts_may_differ(shared, save_every):
+    def launch(**options):
+        w = np.zeros(3)
+        run = Run(shared, save_every=save_every, w=w, **options)
+        for i, _ in run.enumerate(range(6)):
+            w += (i < 5) + IS_LAST * (i == 3)
+        return w[0]
+
+    for message in ("^the ranks", r"^in .*step-0000000[56], the ranks"):
+        with pytest.raises(ArgumentError, match=message + " have drifted apart in w"):
+            launch()
+    assert launch(may_differ=["w"]) == 5 + IS_LAST

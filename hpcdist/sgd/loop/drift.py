@@ -6,7 +6,7 @@ import gc
 import json
 import re
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hpcdist.checkpoint.shards import PIPELINES
@@ -27,10 +27,15 @@ WITH_EXPERTS = (
 
 
 class Drift(NamedTuple):
-    """A message about parts that differ between the ranks, and whether these are certainly the model."""
+    """A message about parts that differ between the ranks, and those of them that are certainly the model."""
 
     text: str = ""
-    is_certain: bool = False
+    models: Sequence[str] = ()
+
+
+def is_listed(name: str, may_differ: Collection[str]) -> bool:
+    """Return whether `may_differ` has a part, or the container that it was given in."""
+    return name in may_differ or name.partition("/")[0] in may_differ
 
 
 class Comparison(NamedTuple):
@@ -67,24 +72,22 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
         paths = [path for path in paths if part.is_module or path not in constant]
         paths = [path for path in paths if part.is_replicated(path[len(name) + 1 :])]
         is_stage = part.is_module and any(path in unlike for path in paths)
-        for path in () if is_stage or {name, name.partition("/")[0]} & {*may_differ} else paths:
+        for path in () if is_stage or is_listed(name, may_differ) else paths:
             if path not in unlike and _is_floating(arrays[path]) and not PER_RANK.search(path):
                 owners[path] = name
     drifted = [path for path in owners if path in differing]
     if not drifted or _has_pipeline():
         return Drift()
     models = {name for name, part in parts.items() if part.is_module or isinstance(part.given, DistributedOptimizer)}
-    if models:
-        is_certain = any(owners[path] in models for path in drifted)
-    else:
-        is_certain = len(drifted) == len(owners) or any(path in at_start for path in drifted)
+    if not models:
+        models = {owners[path] for path in drifted if len(drifted) == len(owners) or path in at_start}
     examples = {owners[path]: path for path in reversed(drifted)}
     listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
     cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE
     return Drift(
         f"the ranks have drifted apart in {listed}. {cause}. If they differ on purpose, as in local SGD or an "
         f"ensemble, add this to the arguments of Run:\n    may_differ={json.dumps(sorted({*may_differ, *examples}))}",
-        is_certain,
+        sorted(models & examples.keys()),
     )
 
 
