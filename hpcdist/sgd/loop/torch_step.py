@@ -31,7 +31,7 @@ ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike N
 
 
 class StepState(Part):
-    """The gradients that no optimizer has applied yet, the modules' training modes, and DDP's buckets.
+    """The gradients that no optimizer has applied yet, the training modes, `requires_grad` and DDP's buckets.
 
     Args:
         parts: The run's other parts.
@@ -42,6 +42,7 @@ class StepState(Part):
         optimizers: The parts that have parameter groups.
         model: The name of the part that an export writes by default.
         reads_ahead: Whether the loop has asked for its second batch before it had trained on the first.
+        unfrozen: The parameters that the script freezes and a resume has unfrozen, until the run has checked them.
     """
 
     must_be_finite = False  # a loss scaler recovers from an overflow
@@ -68,6 +69,8 @@ class StepState(Part):
             if all(isinstance(group.get(key), int | float) for group in optimizer.param_groups)
         }
         self._stored_settings: dict[str, list[float]] = {}
+        self._scripts_flags: dict[str, bool] = {}  # `requires_grad` when the loop began
+        self.unfrozen: list[str] = []
         self.reads_ahead = False
         self.updates = 0
         self.model = "model" if "model" in self._modules else next(iter(self._modules), None)
@@ -88,6 +91,7 @@ class StepState(Part):
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Follow the steps of all optimizers within the block."""
+        self._scripts_flags = self._scripts_flags or self._flags()
         with register_optimizer_step_post_hook(self._after_step):
             try:
                 yield
@@ -136,6 +140,9 @@ class StepState(Part):
                 names.setdefault(parameter, f"{name}.{index}")
         return {name: parameter for parameter, name in names.items()}
 
+    def _flags(self) -> dict[str, bool]:
+        return {name: parameter.requires_grad for name, parameter in self._parameters().items()}
+
     def _layers(self) -> dict[str, torch.nn.Module]:
         layers = {
             key: layer for name, part in self._modules.items() for key, layer in part.plain.named_modules(None, name)
@@ -172,6 +179,9 @@ class StepState(Part):
             "views": views,
             "settings": self._settings,
             "evaluating": [name for name, layer in self._layers().items() if not layer.training],
+            "requires grad": {
+                name: flag for name, flag in self._flags().items() if flag != self._scripts_flags.get(name, flag)
+            },
             "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
             "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
         }
@@ -196,10 +206,11 @@ class StepState(Part):
         parameters = self._parameters()
         views = {parameters[name] for name in state["views"] if name in parameters}
         existing = {parameter: parameter.grad for parameter in parameters.values()}
-        for ddp, buckets, broadcasts in zip(
-            self._wrappers, state["buckets"], state["broadcasts buffers"], strict=False
-        ):
+        for ddp, buckets in zip(self._wrappers, state["buckets"], strict=False):
             self._restore_buckets(ddp, buckets, views)
+        if "requires grad" in state:
+            self._restore_flags(state["requires grad"])
+        for ddp, broadcasts in zip(self._wrappers, state["broadcasts buffers"], strict=False):
             ddp.require_forward_param_sync = broadcasts
             if ddp.find_unused_parameters and not broadcasts:
                 _mark_as_used(ddp, {each: state["gradients"].get(name) for name, each in parameters.items()})
@@ -220,6 +231,15 @@ class StepState(Part):
         evaluating = set(state["evaluating"])
         for name, layer in self._layers().items():
             layer.training = name not in evaluating
+
+    def _restore_flags(self, changed: Mapping[str, bool]) -> None:
+        """Repeat the loop's changes to `requires_grad`. The other parameters follow the script, which may be edited."""
+        self._scripts_flags = self._scripts_flags or self._flags()
+        for name, parameter in self._parameters().items():
+            flag = changed.get(name, self._scripts_flags.get(name, parameter.requires_grad))
+            if flag != parameter.requires_grad:
+                parameter.requires_grad_(flag)
+        self.unfrozen = [name for name, flag in self._scripts_flags.items() if changed.get(name) and not flag]
 
     def apply_edits(self) -> Problems:
         """Scale the restored rates and decays as the script's have changed, and return those that cannot be."""

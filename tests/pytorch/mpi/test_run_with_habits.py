@@ -248,3 +248,42 @@ def test_a_tensor_that_numpy_has_seen_does_not_count_as_changed(shared_folder, c
     stopped(train, shared_folder, 6, COMM)
     assert finished(train, shared_folder) == 28
     assert "warning" not in COMM.bcast(caplog.text)
+
+
+def unfreezing(folder, tick, wraps="first", epochs=4, is_frozen=True, changes=(1, 3)):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    model[0].requires_grad_(wraps == "first")
+    ddp = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+    model[0].requires_grad_(not is_frozen)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    run = hpcdist.Run(folder, model=ddp, optimizer=optimizer, harmless=["ddp"])
+    for epoch in run.epochs(epochs):
+        if epoch in changes:
+            model[0].requires_grad_(epoch == 1)
+        if (wraps == "once" and epoch == 1) or (wraps == "always" and epoch >= 1):
+            ddp = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        for i, _ in run.enumerate(range(3)):
+            optimizer.zero_grad()
+            ddp(torch.tensor([1.0 + COMM.rank, i])).square().backward()
+            optimizer.step()
+            tick(run)
+    return [each.tolist() for each in model.parameters()]
+
+
+@pytest.mark.parametrize("options", [{}, {"wraps": "always"}, {"is_frozen": False, "changes": [2]}], ids=str)
+def test_a_resume_keeps_what_the_loop_has_frozen_or_unfrozen(shared_folder, options):
+    assert_exact(lambda folder, tick: unfreezing(folder, tick, **options), shared_folder, COMM, (4, 7, 8, 10))
+
+
+def test_an_edited_script_may_unfreeze_a_layer(shared_folder):
+    frozen = finished(unfreezing, shared_folder, epochs=1, changes=())
+    assert finished(unfreezing, shared_folder, epochs=2, changes=(), is_frozen=False)[0] != frozen[0]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_resume_is_refused_if_ddp_lacks_an_unfrozen_layer(shared_folder):
+    stopped(unfreezing, shared_folder, 7, COMM, wraps="once")
+    with pytest.raises(hpcdist.ArgumentError, match=r"had unfrozen parameters such as model\.0\.weight"):
+        finished(unfreezing, shared_folder, wraps="once")
+    assert saved_steps(shared_folder)[-1] == 7
