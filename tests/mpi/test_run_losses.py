@@ -242,3 +242,60 @@ def test_a_finished_run_is_refused_only_for_what_the_code_after_it_needs(shared,
     finished(train, shared / "average")
     with pytest.raises(ArgumentError, match="x would be reset"):
         finished(train, shared / "average")
+
+
+COMPUTED = {
+    "copy": {"above": "x = w.copy()", "step": "w += 0.1 * x"},
+    "number": {"above": "y = w.sum(); x = float(y)", "below": "w -= 0.1 * x"},
+    "own function": {"before": "def mean(): return w.mean()", "above": "x = mean()", "step": "w += 0.1 * x"},
+    "position": {"above": "x = run.step", "step": "w += run.step - x"},
+    "late": {"above": "x = {'w': w.copy()}", "step": "w -= 0.1 * x['w']", "epochs": 20},
+}
+
+
+def assert_pasted_lines_mend(source, shared, tmp_path, step):
+    expected = finished(program(source, tmp_path), shared / "whole")
+    stopped(program(source, tmp_path), shared / "stopped", step, COMM)
+    with pytest.raises(ArgumentError, match="has computed x again") as refusal:
+        finished(program(source, tmp_path), shared / "stopped")
+    mended = program(pasted(source, str(refusal.value)), tmp_path)
+    for later in (1, 2, 4):
+        stopped(mended, shared / "stopped", step + later, COMM)
+    assert finished(mended, shared / "stopped") == expected
+
+
+@pytest.mark.parametrize("name", COMPUTED)
+def test_a_value_that_the_top_of_an_epoch_computes_from_the_parts_is_mended(shared, tmp_path, name):
+    assert_pasted_lines_mend(script(**COMPUTED[name]), shared, tmp_path, 55 if name == "late" else 4)
+
+
+def test_a_computed_value_is_mended_above_the_call_of_the_inner_loop(shared, tmp_path):
+    source = script(above="x = w.copy()").partition("    for i, _ in")[0] + "    train(run, w, x)\n"
+    source = source.replace("train(run, w):", "train(run, w, anchor):").replace("hidden = hidden / 2 + 1", "pass")
+    assert_pasted_lines_mend(source.replace("w += hidden", "w += 1 + anchor"), shared, tmp_path, 4)
+
+
+def test_a_value_that_is_overwritten_in_place_needs_the_line_above_the_inner_loop(shared, tmp_path):
+    source = script(before="x = np.zeros(2)", above="np.copyto(x, w)", step="w += 0.1 * x")
+    assert_pasted_lines_mend(source.replace("w=w)", "w=w); x = run.restored('x', x)"), shared, tmp_path, 4)
+
+
+@pytest.mark.parametrize(
+    ("above", "step", "stop"),
+    [
+        ("x = w.copy()", "print(w - x)", 4),
+        ("x = w.copy()", "w += 0.1 * x", 6),
+        ("x = np.ones_like(w)", "w += x", 4),
+        ("x = [w]", "w += 0.1 * x[0]", 4),
+        ("run.values.x = w.copy()", "w += 0.1 * run.values.x", 4),
+    ],
+)
+def test_a_computed_value_that_is_the_same_or_only_logged_stops_nothing(shared, tmp_path, above, step, stop):
+    train = program(script(above=above, step=step), tmp_path)
+    stopped(train, shared / "stopped", stop, COMM)
+    assert finished(train, shared / "stopped") == finished(train, shared / "whole")
+
+
+def test_a_setting_at_the_top_of_an_epoch_may_be_edited(shared, tmp_path):
+    stopped(program(script(above="x = 1 + w.ndim", step="w += x"), tmp_path), shared, 4, COMM)
+    assert finished(program(script(above="x = w.ndim", step="w += x"), tmp_path), shared)[0] == [40, 40]

@@ -21,6 +21,7 @@ from types import CodeType
 from typing import Any
 
 from hpcdist.checkpoint.nested import is_tensor
+from hpcdist.sgd.loop.run import Run
 from hpcdist.util.paths import PACKAGE
 
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
@@ -353,6 +354,48 @@ class Flow:
             if not _is_assigned(code, name) or isinstance(objects[name], list | dict):
                 self._set(each, lost, scope)
         return inner.returned
+
+
+def computed_from(
+    is_state: Callable[[Any], bool], code: CodeType, lines: range, objects: Mapping[str, Any]
+) -> set[Place]:
+    """Return the places that these lines of a function compute from `run.step`, or from objects that are state."""
+    computed: set[Place] = set()
+
+    def reads(node: ast.AST, scope: _Scope, depth: int = DEPTH) -> bool:
+        place = _place(node)
+        if place and place[-1] in FORMS:
+            return False
+        holders = [_object(place[:end], scope) for end in range(1, len(place) + 1)]
+        is_step = place[1:] and place[-1] == "step" and isinstance(holders[-2], Run)
+        if is_step or any(map(is_state, holders)) or (place and scope.code is code and _below(computed, place)):
+            return True
+        if place and depth and inspect.isfunction(function := holders[-1]):
+            called = function.__code__
+            outer = function.__globals__ | {name: scope.objects.get(name) for name in called.co_freevars}
+            own = dict.fromkeys(called.co_varnames) | {"self": holders[-2] if place[1:] else None}
+            return any(reads(each, _Scope(called, outer | own), depth - 1) for each in _statements_of(called))
+        children = [getattr(node, "slice", None)] if place else ast.iter_child_nodes(node)
+        return any(reads(child, scope, depth) for child in children if child)
+
+    scope = _Scope(code, objects)
+    nodes = (node for statement in _statements_of(code) for node in ast.walk(statement) if isinstance(node, ast.stmt))
+    for node in sorted((node for node in nodes if node.lineno in lines), key=lambda node: node.lineno):
+        match node:
+            case ast.Assign(targets, value):
+                pass
+            case (
+                ast.AugAssign(target, _, value) | ast.AnnAssign(target, _, ast.expr() as value) | ast.For(target, value)
+            ):
+                targets = [target]
+            case ast.Expr(ast.Call(ast.Attribute(owner, name), arguments) as value):  # it may write in place
+                targets = [owner, *(arguments[OUTPUTS[name] :][:1] if name in OUTPUTS else ())]
+            case _:
+                continue
+        if reads(value, scope):
+            places = (_place(each) for target in targets for each in getattr(target, "elts", [target]))
+            computed.update(place for place in places if place and not inspect.ismodule(_object(place[:1], scope)))
+    return computed
 
 
 def _below(lost: Lost, place: Place) -> Lost:

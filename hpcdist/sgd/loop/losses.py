@@ -103,6 +103,20 @@ class Losses:
         advice += or_harmless(RESET.format(", ".join(names)), names, self._harmless)
         return f"the checkpoint is intact, but {', '.join(names)} {CONSEQUENCE}. {advice}"
 
+    def recomputed_variables(self, digests: Mapping[str, str]) -> str:
+        """Return why the code above the inner loop has not repeated the stopped run's values, or nothing if it has."""
+        found = self._variables.computed_otherwise(digests) if digests else {}
+        by_rank = self._comm.allgather({key: place for key, place in found.items() if key not in self._asked})
+        places = {key: place for each in by_rank for key, place in each.items()}
+        if not places:
+            return ""
+        names = sorted({key.name for key in places})
+        return (
+            f"the checkpoint is intact, but the top of the epoch has computed {', '.join(names)} again, from the state "
+            f"in mid-epoch, and the other value can reach a branch, a part or a written model. {remedy(places, ())}"
+            + or_harmless("continue with the other value", names, self._harmless)
+        )
+
     def end_resume(self) -> None:
         """Let go of the stored variables. This does not communicate."""
         self._stored.clear()

@@ -28,11 +28,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpcdist.checkpoint.nested import is_tensor
-from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place
+from hpcdist.checkpoint.nested import is_tensor, walk
+from hpcdist.sgd.loop.batches import fingerprint
+from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
+from hpcdist.sgd.loop.seeds import is_generator
 from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler
@@ -242,6 +244,47 @@ class Variables:
             elif has_inner_loop or not key.is_inner:
                 values[str(key)] = self._state(key)
         return values
+
+    def _from_parts(self) -> Iterator[tuple[VariableKey, Loop]]:
+        """Yield the variables that the code above the inner loop computes from the parts, and that matter."""
+
+        def is_state(value: Any) -> bool:
+            return _is_saved(value, self._saved) and not (is_generator(value) or _is_data(value))
+
+        outer = self._loops[0]
+        for frame in _callers() if self._loops[-1].is_inner else ():
+            code = frame.f_code
+            variables = variables_of(frame)
+            loop = Loop(code, {}, True, frame.f_lineno)
+            lines = range(outer.line + 1 if code is outer.code else 0, loop.line)
+            for root, *keys in sorted(computed_from(is_state, code, lines, variables)):
+                owner = variables.get(root)
+                is_attribute = keys and _has_visible_state(owner) and not hasattr(type(owner), "state_dict")
+                name = f"{root}.{keys[0]}" if is_attribute else root
+                if not self.is_harmless(name) and self._blocks(loop, name, {(*name.split("."),)}):
+                    yield VariableKey(code.co_name, name, True), loop
+            if code is outer.code:
+                return
+
+    @diagnostic("the variables", dict)
+    def computed_values(self) -> dict[str, dict[str, Any]]:
+        """Return the `state_of` each variable that a resume in mid-epoch would compute from later parts."""
+        values = {}
+        for key, loop in self._from_parts():
+            value = _found(_running(loop.code), key.name)
+            state = {} if _is_data(value) or _has_only_saved(value, self._saved, DEPTH) else state_of(value)
+            leaves: dict[str, Any] = {}
+            walk(state, leaves.__setitem__)
+            if state and not any(hasattr(leaf, "placements") for leaf in leaves.values()):  # a DTensor needs its mesh
+                values[str(key)] = state
+        return values
+
+    @diagnostic("the variables", dict)
+    def computed_otherwise(self, digests: Mapping[str, str]) -> dict[VariableKey, str]:
+        """Return the place of the loop for each variable that no longer has the digest of its `computed_values`."""
+        stored = ((key, loop) for key, loop in self._from_parts() if str(key) in digests)
+        others = ((key, loop) for key, loop in stored if fingerprint(self._state(key)) != digests[str(key)])
+        return {key: place_of(loop.code, loop.line) for key, loop in others}
 
     @diagnostic("the variables", bool)
     def has_value(self, key: VariableKey, stored: Mapping[str, Any] | None) -> bool:
@@ -524,6 +567,14 @@ def _has_arrays(value: Any, depth: int) -> bool:
 
 def _is_saved(value: Any, ids: set[int]) -> bool:
     return not isinstance(value, PLAIN) and (_is_among(value, ids) or (_is_array(value) and _memory(value) in ids))
+
+
+def _has_only_saved(value: Any, ids: set[int], depth: int) -> bool:
+    """Return whether `value` is saved, or is only a container of saved objects, such as a list of parameters."""
+    items = _items(value) if depth else None
+    return _is_saved(value, ids) or (
+        items is not None and all(_has_only_saved(each, ids, depth - 1) for _, each in items)
+    )
 
 
 def _has_attributes(value: Any) -> bool:

@@ -1,5 +1,6 @@
 """`hpcdist.Run` in PyTorch programs that were not written for it."""
 
+import copy
 import multiprocessing.popen_fork
 import random
 from contextlib import nullcontext, suppress
@@ -287,3 +288,24 @@ def test_a_resume_is_refused_if_ddp_lacks_an_unfrozen_layer(shared_folder):
     with pytest.raises(hpcdist.ArgumentError, match=r"had unfrozen parameters such as model\.0\.weight"):
         finished(unfreezing, shared_folder, wraps="once")
     assert saved_steps(shared_folder)[-1] == 7
+
+
+def test_a_copy_of_the_model_from_the_top_of_an_epoch_is_kept(shared_folder):
+    def train(folder, tick, is_mended=True):
+        model, optimizer = linear()
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for _ in run.epochs(2):
+            target = copy.deepcopy(model)
+            if is_mended:
+                target = run.restored("target", target)
+            for _ in run.enumerate(range(4)):
+                optimizer.zero_grad()
+                (model(torch.ones(2)) - target(torch.ones(2)).detach() - 1).square().backward()
+                optimizer.step()
+                tick(run)
+        return model.weight.tolist()
+
+    stopped(train, shared_folder / "stopped", 2, COMM, is_mended=False)
+    with pytest.raises(hpcdist.ArgumentError, match="has computed target again"):
+        finished(train, shared_folder / "stopped", is_mended=False)
+    assert finished(train, shared_folder / "stopped") == finished(train, shared_folder / "whole")
