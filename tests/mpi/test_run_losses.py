@@ -299,3 +299,49 @@ def test_a_computed_value_that_is_the_same_or_only_logged_stops_nothing(shared, 
 def test_a_setting_at_the_top_of_an_epoch_may_be_edited(shared, tmp_path):
     stopped(program(script(above="x = 1 + w.ndim", step="w += x"), tmp_path), shared, 4, COMM)
     assert finished(program(script(above="x = w.ndim", step="w += x"), tmp_path), shared)[0] == [40, 40]
+
+
+def counting(header, **pieces):
+    source = script(before="from itertools import count, islice; n = 2", **pieces)
+    return source.replace("i, _ in run.enumerate(range(3))", header.replace("RUN", "run.enumerate(range(3))"))
+
+
+@pytest.mark.parametrize(
+    ("header", "pieces", "line"),
+    [
+        ("i, _ in islice(RUN, n)", {}, "if i == 1: break"),
+        ("i, _ in batches", {"above": "batches = iter(islice(run.enumerate(range(3)), 0, n))"}, "if i == 1: break"),
+        ("k, (i, _) in zip(range(2), RUN)", {}, "if i == 1: break"),
+        ("k, _ in enumerate(RUN)", {"step": "if k % 2: w *= 2"}, "for k, batch in run.enumerate(..., start=0)"),
+        ("k, _ in enumerate(RUN, start=1)", {"below": "w /= k"}, "for k, batch in run.enumerate(..., start=1)"),
+        ("_, k in zip(RUN, count(5))", {"step": "w += k"}, "for k, batch in run.enumerate(..., start=5)"),
+    ],
+)
+def test_an_own_count_that_would_start_again_is_refused_and_mended(shared, tmp_path, header, pieces, line):
+    train = program(counting(header, **pieces), tmp_path)
+    stopped(train, shared / "stopped", 1, COMM)
+    with pytest.raises(ArgumentError, match=f"would start again in mid-epoch.*`{re.escape(line)}`"):
+        finished(train, shared / "stopped")
+    if line.startswith("if"):
+        mended = script(step=line)
+    else:
+        mended = counting(line.removeprefix("for ").replace("...", "range(3)"), **pieces)
+    assert finished(program(mended, tmp_path), shared / "stopped") == finished(train, shared / "whole")
+
+
+@pytest.mark.parametrize(
+    ("header", "step", "stop"),
+    [
+        ("k, _ in enumerate(RUN)", "if k % 2 == 0: print(k, w)", 4),
+        ("k, _ in enumerate(RUN)", "w += k", 3),
+        ("k, _ in enumerate(RUN, run.step)", "w += k", 4),
+        ("i, _ in islice(RUN, 2 * (epoch + 1) - run.step)", "w += i", 3),
+        ("i, _ in islice(RUN, None)", "w += i", 4),
+        ("i, _ in islice(RUN, 3)", "w += i", 4),
+        ("i, (k, _) in run.enumerate([*enumerate(islice(range(9), 3))])", "w += k", 4),
+    ],
+)
+def test_an_own_count_that_changes_no_result_stops_nothing(shared, tmp_path, header, step, stop):
+    train = program(counting(header, step=step), tmp_path)
+    stopped(train, shared / "stopped", stop, COMM)
+    assert finished(train, shared / "stopped") == finished(train, shared / "whole")

@@ -125,6 +125,18 @@ def test_the_check_keeps_no_variable_alive(shared):
         assert earlier() is None
 
 
+def test_the_checks_of_an_inner_loop_keep_no_variable_alive(shared):
+    w, large = np.zeros(2), np.zeros(10)
+    run = Run(shared, save_every=1, w=w)
+    for _ in run.epochs(2):
+        anchor = w.copy()
+        for k, _ in enumerate(run.enumerate(range(3))):
+            w += anchor + k
+            earlier = weakref.ref(large)
+            large = large + 1
+            assert earlier() is None
+
+
 @pytest.mark.parametrize(("first", "end"), [(0, 3), (1, 4), (5, 8)])
 def test_epochs_are_those_of_range(shared, first, end):
     def train(folder, tick):

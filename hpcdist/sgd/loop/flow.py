@@ -8,6 +8,7 @@ Under a condition that depends on the value, a call that takes weights and retur
 from __future__ import annotations
 
 import ast
+import builtins
 import inspect
 import linecache
 import re
@@ -79,6 +80,7 @@ class Flow:
         skips_loop: Whether the run has ended, so that only the code after the loop counts.
         reads: If `places` are variables that do not exist yet, this collects those that may be read while unassigned.
         companions: The names that a branch on the value assigns together with it.
+        counting_loop: The `for` statement that assigns the value in each pass, if it is a count.
     """
 
     frames: Mapping[CodeType, Mapping[str, Any]]
@@ -90,6 +92,7 @@ class Flow:
     skips_loop: bool = False
     reads: set[str] | None = None
     companions: set[str] = field(default_factory=set)
+    counting_loop: ast.For | None = None
 
     def matters(self) -> bool:
         """Return whether the value can change a result. Without the source, it cannot be shown to."""
@@ -156,6 +159,7 @@ class Flow:
                     self._derive(target, items, scope)
                 for _ in range(PASSES):
                     self._set(target, lost, scope)
+                    scope.lost |= self.places if node is self.counting_loop else set()
                     self._branch(body, [items] if lost else [], scope)
                 self._block(orelse, scope)
             case ast.While(test, body):
@@ -443,6 +447,11 @@ def _object(place: Place, scope: _Scope) -> Any:
     return value
 
 
+def object_of(node: ast.expr, code: CodeType, objects: Mapping[str, Any]) -> Any:
+    """Return the present object or the builtin that an expression names, or None."""
+    return _object(_place(node), _Scope(code, {**vars(builtins), **objects}))
+
+
 def _covers(index: ast.expr, scope: _Scope) -> bool:
     """Return whether an assignment with this index replaces all that `_place` makes of its target."""
     if isinstance(index, ast.Constant):
@@ -466,6 +475,25 @@ def _tests_for_root(test: ast.expr) -> bool:
 def _end_of_header(node: ast.stmt) -> int:
     body = getattr(node, "body", None)
     return max(node.lineno, body[0].lineno - 1) if body else node.end_lineno or node.lineno
+
+
+@cache
+def loop_at(code: CodeType, line: int) -> ast.For | None:
+    """Return the `for` statement whose header has this line."""
+    loops = (each for statement in _statements_of(code) for each in ast.walk(statement) if isinstance(each, ast.For))
+    return next((each for each in loops if each.lineno <= line <= _end_of_header(each)), None)
+
+
+@cache
+def assigned_once(code: CodeType, name: str) -> ast.expr | None:
+    """Return the expression that a variable is assigned, if the function has no other source for it."""
+    nodes = [each for statement in _statements_of(code) for each in ast.walk(statement)]
+    stores = [
+        each for each in nodes if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store)
+    ]
+    if len(stores) != 1 or name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
+        return None
+    return next((each.value for each in nodes if isinstance(each, ast.Assign) and stores[0] in each.targets), None)
 
 
 @cache

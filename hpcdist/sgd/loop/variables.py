@@ -30,9 +30,10 @@ import xxhash
 
 from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.batches import fingerprint
-from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from
+from hpcdist.sgd.loop.counters import OwnCount, counts_of
+from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
-from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
 from hpcdist.sgd.loop.seeds import is_generator
 from hpcdist.sgd.optimizer import OWNERS
@@ -285,6 +286,39 @@ class Variables:
         stored = ((key, loop) for key, loop in self._from_parts() if str(key) in digests)
         others = ((key, loop) for key, loop in stored if fingerprint(self._state(key)) != digests[str(key)])
         return {key: place_of(loop.code, loop.line) for key, loop in others}
+
+    @diagnostic("the loop's own counts", list)
+    def own_counts(self) -> list[OwnCount]:
+        """Return the counts around `run.enumerate` in the loop that is beginning."""
+        frame = loop_frame()
+        loop = loop_at(frame.f_code, frame.f_lineno)
+        return counts_of(loop, frame.f_code, variables_of(frame)) if loop else []
+
+    @diagnostic("the loop's own counts", dict)
+    def restarted(self, counts: Iterable[OwnCount], batches: int | None, start: int) -> Problems:
+        """Return those `counts` whose restart changes a result. The epoch has `batches`, numbered from `start`."""
+        frame = loop_frame()
+        code, line = frame.f_code, frame.f_lineno
+        is_saved = partial(_is_saved, ids=self._saved)
+        problems = {}
+        for count in counts:
+            flow = Flow(_frames(), is_saved, code, line, {count.variable}, False, counting_loop=loop_at(code, line))
+            name = count.name
+            if count.skips():
+                remedy = "choose the batches by their number from run.enumerate()"
+            elif (limit := count.limit(batches)) is not None:
+                remedy = (
+                    f"end the body of `for i, batch in run.enumerate(...)` with `if i == {start + limit - 1}: break`"
+                )
+            elif count.variable and flow.matters():
+                name = count.variable[0]
+                first = count.arguments[0] if len(count.arguments) > (count.name == "range") else 0
+                remedy = f"write `for {name}, batch in run.enumerate(..., start={first})`"
+            else:
+                continue
+            cause = f"the loop's own {count.name}() in {place_of(code, line)}, would start again in mid-epoch"
+            problems[f"the checkpoint is intact, but {cause}; remove it, and {remedy}"] = name
+        return problems
 
     @diagnostic("the variables", bool)
     def has_value(self, key: VariableKey, stored: Mapping[str, Any] | None) -> bool:
