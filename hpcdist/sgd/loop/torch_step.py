@@ -58,8 +58,10 @@ class StepState(Part):
         self._wrappers = [ddp for ddp in self._wrappers if has_private_names(ddp, warn)]
         self._buckets: dict[int, list[list[int]]] = {}  # of each wrapper that has laid them out for good
         self._bucket_views: dict[torch.Tensor, Any] = {}
-        self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._checked: int | None = None  # how many of these had stepped when the parts were last checked
+        self._batch = 0
+        self._stepped: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # with its first batch
+        self._lasting: weakref.WeakSet[Any] = weakref.WeakSet()  # those that have stepped in several batches
+        self._checked: int | None = None  # the size of both when the parts were last checked
         self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
         self._has_run_backward = False
         self._settings = {  # as the script gives them, before any restore or step
@@ -113,7 +115,8 @@ class StepState(Part):
     def _note_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Mark one gradient. While that is unchanged, the loop has yet to clear all those of this optimizer."""
         self.updates += 1
-        self._stepped.add(optimizer)
+        if self._stepped.setdefault(optimizer, self._batch) != self._batch:
+            self._lasting.add(optimizer)
         for group in optimizer.param_groups:
             for parameter in reversed(group["params"]):
                 if (gradient := parameter.grad) is not None:
@@ -288,6 +291,7 @@ class StepState(Part):
     @diagnostic("the first batch", lambda: None)
     def before_batch(self, number: int, has_data: bool) -> None:
         """Check the loop before this process's batch `number`, counted from 0. Without `has_data`, it counts steps."""
+        self._batch = number
         if number == 0 and has_data:
             trained = (parameter for parameter in self._parameters().values() if parameter.requires_grad)
             self._probes = [parameter.register_hook(self._note_backward) for parameter in trained]
@@ -309,7 +313,7 @@ class StepState(Part):
 
     def newly_missing_parts(self) -> Problems:
         """Return `missing_parts` in the first call, and again whenever another optimizer has begun to step."""
-        checked, self._checked = self._checked, len(self._stepped)
+        checked, self._checked = self._checked, len(self._stepped) + len(self._lasting)
         return {} if checked == self._checked else self.missing_parts({})
 
     @diagnostic("that no part is missing", dict)
@@ -333,6 +337,10 @@ class StepState(Part):
         for optimizer in [*self.optimizers.values(), *self._stepped]:
             name = f"the optimizer {type(optimizer).__name__}"
             parameters = parameters_of(optimizer)
+            is_part = optimizer in self.optimizers.values()
+            is_extra = self._batch and self.optimizers and not is_part and saved.isdisjoint(map(memory_of, parameters))
+            if is_extra and optimizer not in self._lasting:
+                continue  # it may serve only one batch, as in a search for adversarial inputs
             moments = [each for own in getattr(optimizer, "state", {}).values() for each in dict(own).values()]
             is_within = any(memory_of(each) in saved for each in moments if torch.is_tensor(each) and each.ndim)
             has_scheduler = any(hasattr(optimizer.step, mark) for mark in ("_wrapped_by_lr_sched", "_with_counter"))
@@ -341,7 +349,6 @@ class StepState(Part):
                 problems[f"the loop steps {name}, which is not saved; add `optimizer=optimizer` to Run"] = "optimizer"
             if has_scheduler and not rated.issuperset(parameters) and not has_other_schedule:
                 problems[f"{name} has a scheduler that is not saved; add `scheduler=scheduler` to Run"] = "scheduler"
-            is_part = optimizer in self.optimizers.values()
             trained = (each for each in parameters if is_part or isinstance(each, torch.nn.Parameter))
             if any(memory_of(each) not in saved for each in trained if each.requires_grad and not is_sharded(each)):
                 problems[f"{name} updates parameters that are not saved; add `model=model` to Run"] = "model"

@@ -237,6 +237,34 @@ def test_an_optimizer_that_the_loop_creates_stops_a_resume(shared_folder, caplog
         loop(2)
 
 
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_an_optimizer_of_the_inputs_must_be_saved_only_if_it_outlasts_a_batch(shared_folder, is_kept):
+    def loop(folder, tick):
+        torch.manual_seed(0)
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer)
+        for _ in run.epochs(2):
+            for i, _ in run.enumerate(range(4)):
+                if not (is_kept and i):
+                    shift = torch.zeros(2, requires_grad=True)
+                    inner = torch.optim.Adam([shift], 0.1, maximize=True)
+                model(1 + shift).square().sum().backward(inputs=[shift])
+                inner.step()
+                optimizer.zero_grad()
+                model(1 + shift.detach()).square().sum().backward()
+                optimizer.step()
+                tick(run)
+        return model.weight.tolist()
+
+    if is_kept:
+        with pytest.raises(hpcdist.ArgumentError, match="the optimizer Adam, which is not saved"):
+            finished(loop, shared_folder)
+    else:
+        stopped(loop, shared_folder / "stopped", 5, COMM)
+        assert finished(loop, shared_folder / "stopped") == finished(loop, shared_folder / "whole")
+
+
 def test_a_loop_without_an_inner_one_is_told_when_it_saves(shared_folder, caplog):
     model = network()
     optimizer = torch.optim.SGD(model.parameters())
