@@ -7,10 +7,12 @@ end of the input, so a rank that reads to the end hangs. Rank 0 therefore opens 
 
 from __future__ import annotations
 
+import fcntl
 import logging
 import os
 import select
 import stat
+import termios
 from collections.abc import Sequence
 
 from hpcdist.launch.torch_variables import shell
@@ -69,7 +71,15 @@ def _is_empty() -> bool:
     if stat.S_ISREG(status.st_mode):
         return os.lseek(0, 0, os.SEEK_CUR) >= status.st_size
     is_null = stat.S_ISCHR(status.st_mode) and status.st_rdev == os.stat(os.devnull).st_rdev
-    return is_null or _events() == select.POLLHUP
+    return is_null or _has_ended()
+
+
+def _has_ended() -> bool:
+    """Return whether a pipe, socket or terminal is at its end, where it is readable but holds nothing."""
+    try:
+        return bool(_events()) and not any(fcntl.ioctl(0, termios.FIONREAD, bytes(4)))
+    except OSError:  # another device
+        return False
 
 
 def _events() -> int:
