@@ -111,6 +111,6 @@ def test_a_table_saved_on_windows_is_read(tmp_path, encoding, pack):
 
 
 def test_deep_nesting_is_refused(tmp_path):
-    (tmp_path / "t.json").write_text("[" * 50000 + "]" * 50000)
+    (tmp_path / "t.json").write_text("[" * 10**6 + "]" * 10**6)
     with pytest.raises(ValueError, match=r"t\.json: the JSON is nested too deeply"):
         Selection.load("t.json")
