@@ -1,8 +1,12 @@
 # `make demo` and `make test` do all set-up on a fresh machine. `make help` lists the targets.
 
-PYTHON ?= python3
-VENV   ?= .venv
-MPI    ?= openmpi
+# h5py has no wheel for Python 3.15, so 3.14 replaces such a python3 if it is installed.
+lacks_h5py_wheel = $(1) -c 'import sys; sys.exit(sys.version_info < (3, 15))'
+ifndef PYTHON
+PYTHON := $(shell { $(call lacks_h5py_wheel,python3) && python3.14 -c ''; } 2>/dev/null && echo python3.14 || echo python3)
+endif
+VENV ?= .venv
+MPI  ?= openmpi
 
 BIN     := $(VENV)/bin
 HPCDIST := $(BIN)/hpcdist
