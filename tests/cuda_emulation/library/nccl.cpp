@@ -251,8 +251,14 @@ ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, nc
     return issue(comm, {Collective::REDUCE_SCATTER, count * (*comm)->size, type, op}, input, output, stream);
 }
 
+ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDataType_t type, int root, ncclComm_t comm,
+                           cudaStream_t stream) {
+    const bool is_root = comm && (*comm)->rank == root;  // only the root's input has to be valid
+    return issue(comm, {Collective::BROADCAST, count, type, root}, is_root ? input : output, output, stream);
+}
+
 ncclResult_t ncclBcast(void* buffer, size_t count, ncclDataType_t type, int root, ncclComm_t comm, cudaStream_t stream) {
-    return issue(comm, {Collective::BROADCAST, count, type, root}, buffer, buffer, stream);
+    return ncclBroadcast(buffer, buffer, count, type, root, comm, stream);
 }
 
 ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
