@@ -36,7 +36,7 @@ def wide_unfrozen():
 
 def wide_with_script():
     module = wide()
-    module[2] = torch.jit.script(module[2])
+    module[2] = torch.jit._script.script(module[2])
     return module
 
 

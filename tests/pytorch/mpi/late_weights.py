@@ -94,7 +94,7 @@ class Unreported(Base):
 
     def __init__(self):
         super().__init__()
-        scripted_positive = torch.jit.script(positive)
+        scripted_positive = torch.jit._script.script(positive)
         self.reads = [
             lambda weight: scripted_positive({"inner": weight}),
             lambda weight: nn.Parameter(weight, requires_grad=False),
@@ -187,7 +187,7 @@ class LateAlias(Base):
 
 def scripted():
     module = Base()
-    module.inner = torch.jit.script(module.inner)
+    module.inner = torch.jit._script.script(module.inner)
     return module
 
 

@@ -373,7 +373,8 @@ def test_a_second_backend_in_the_same_group_is_refused(backend):
 
 def test_pytorchs_function_changes_the_timeout():
     group = dist.new_group()
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=77), group)
+    set_timeout = getattr(dist, "set_timeout", None) or dist.distributed_c10d._set_pg_timeout
+    set_timeout(timedelta(seconds=77), group)
     assert group.engine.timeout == 77
     dist.destroy_process_group(group)
 

@@ -62,10 +62,10 @@ class Whole(Plain):
         return super().forward(batch["x"])
 
 def scripted():
-    return torch.jit.script(Plain())
+    return torch.jit._script.script(Plain())
 
 def traced():
-    return torch.jit.trace(Plain(), X)
+    return torch.jit._trace.trace(Plain(), X)
 
 class Thawing(Plain):
     passes = 0
@@ -142,7 +142,7 @@ def softmax():
     return nn.Sequential(Plain(), nn.Softmax(1))
 
 def scripted_softmax():
-    return torch.jit.script(softmax())
+    return torch.jit._script.script(softmax())
 
 def log_softmax():
     return nn.Sequential(Plain(), nn.LogSoftmax(1))

@@ -178,7 +178,7 @@ BINARY_KINDS = ("mask", "binary_label", "real_mask", "one_logit")
 FORCE_KINDS = ("forces", "nested_targets")
 LAYERS = {
     "complex": Spectral,
-    "scripted_layer": lambda real: torch.jit.script(nn.Linear(WIDTH, WIDTH, dtype=real)),
+    "scripted_layer": lambda real: torch.jit._script.script(nn.Linear(WIDTH, WIDTH, dtype=real)),
     "toggled": Toggled,
     "tied_by_memory": TiedByMemory,
     "unfrozen": Unfrozen,
@@ -216,7 +216,7 @@ class ScientificTask(Task):
     def model(self):
         module = super().model()
         if self.kind == "scripted":
-            return torch.jit.script(module)
+            return torch.jit._script.script(module)
         return self.form.wrapper(module) if self.form and self.form.wrapper else module
 
     def _sample(self):
