@@ -1,5 +1,6 @@
 """`hpcdist.Run` with PyTorch: what tests/soak/generated_loops does not draw, and the reports of inexact loops."""
 
+import functools
 import itertools
 import re
 from contextlib import nullcontext
@@ -239,16 +240,19 @@ def test_an_optimizer_that_the_loop_creates_stops_a_resume(shared_folder, caplog
 
 @pytest.mark.parametrize("is_kept", [False, True])
 def test_an_optimizer_of_the_inputs_must_be_saved_only_if_it_outlasts_a_batch(shared_folder, is_kept):
+    @functools.lru_cache(maxsize=int(is_kept))
+    def search():
+        shift = torch.zeros(2, requires_grad=True)
+        return shift, torch.optim.Adam([shift], 0.1, maximize=True)
+
     def loop(folder, tick):
         torch.manual_seed(0)
         model = nn.Linear(2, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         run = hpcdist.Run(folder, model=model, optimizer=optimizer)
         for _ in run.epochs(2):
-            for i, _ in run.enumerate(range(4)):
-                if not (is_kept and i):
-                    shift = torch.zeros(2, requires_grad=True)
-                    inner = torch.optim.Adam([shift], 0.1, maximize=True)
+            for _ in run.enumerate(range(4)):
+                shift, inner = search()
                 model(1 + shift).square().sum().backward(inputs=[shift])
                 inner.step()
                 optimizer.zero_grad()
