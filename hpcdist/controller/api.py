@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
@@ -121,10 +120,6 @@ class BaseClient(ABC, Generic[Array]):
     def _submit(self, registered: Any, arrays: list[Array]) -> Sequence[Array]:
         """Submit one run of a program without waiting for it, and return its results."""
 
-    def _inferring_shapes(self, roots: list[Any]) -> AbstractContextManager[None]:
-        """Return the context in which the client calls the user's functions, `roots`, to trace them."""
-        return nullcontext()
-
     def __enter__(self) -> Self:
         return self
 
@@ -228,8 +223,7 @@ class BaseClient(ABC, Generic[Array]):
     def _trace(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> _CachedTrace:
         roots = [function, *(each for each in leaves(arguments) if not is_array(each))]
         with ignoring_side_effects(roots):
-            with self._inferring_shapes(roots):
-                program = trace(function, mapped(lambda each: each.spec if is_array(each) else each, arguments))
+            program = trace(function, mapped(lambda each: each.spec if is_array(each) else each, arguments))
             registered = self._register(program)
         kernels: list[Any] = [node.function for node in program.graph.nodes if isinstance(node, Compute)]
         roots += [each for kernel in kernels for each in kernel.user_objects()]

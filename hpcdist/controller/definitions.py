@@ -8,8 +8,6 @@ sharded arrays. The client misses changes to the state of random generators and 
 that are mapped read-only. It also misses whatever a function reaches only through `eval`, `globals()` or
 `importlib.import_module`.
 
-Under `controller.run`, hosts have their own global variables. `Globals` finds those that the client has changed.
-
 Each program has its own copy of the variables on each host, until the client closes. A change causes a new trace, which
 is slow and resets any state in them.
 """
@@ -45,7 +43,6 @@ from hpcdist.util.paths import PACKAGE
 
 _MISSING = object()
 _SCALARS = {type(None), bool, int, float, complex, str, bytes}
-_NAMED = (ModuleType, type, FunctionType)  # pickled by name where they have one
 _REFLECTION = {"vars", "dir", "getattr", "eval", "__dict__", "asdict", "astuple"}  # these may read any attribute
 _OPAQUE = {"hpcdist", "logging", "threading", "queue", "concurrent"}  # their objects change without the user's doing
 _INSTALLED = (
@@ -68,7 +65,7 @@ _LOCK = RLock()  # guards `_RECORDS`
 class _Place(NamedTuple):
     """A variable, attribute or item, the function that reads it, and the value that it had."""
 
-    address: tuple[int, Any]  # the `id` of the owner, and the name in it
+    address: Hashable
     read: Callable[[], Any]
     value: Any
 
@@ -129,77 +126,6 @@ def ignoring_side_effects(roots: Iterable[Any]) -> Iterator[None]:
                         other._record()
 
 
-class Globals:
-    """The variables of the user's modules, classes and functions, as they were when `controller.run` began.
-
-    Every host has its own values of them, which may depend on its rank. Only those that the client changes are sent.
-    """
-
-    def __init__(self) -> None:
-        self._places: dict[Hashable, _Place] = {}
-        self._objects: dict[int, Any] = {}
-        self._lock = RLock()  # other threads must not take the side effects of a trace for changes
-        self._add_modules()
-
-    def _add_modules(self) -> None:
-        modules = [each for each in [*sys.modules.values()] if type(each) is ModuleType]
-        search = _Search([each for each in modules if id(each) not in self._objects], whole=True)
-        self._places = search.places() | self._places
-        self._objects |= search.seen
-
-    def had(self, value: Any) -> bool:
-        """Return whether a function or class existed at the start, so that the hosts have it too."""
-        return id(value) in self._objects
-
-    @contextmanager
-    def ignoring_side_effects(self, roots: list[Any]) -> Iterator[None]:
-        """Do not count what `roots` change while they are traced, because the hosts make their own such changes."""
-        with self._lock:
-            self._add_modules()  # one that was imported after the start is recorded as it is now
-            changed = {at for at, place in _Search(roots, whole=True).places().items() if self._differs(place)}
-            try:
-                yield
-            finally:
-                after = _Search(roots, whole=True).places()
-                self._places |= {at: place for at, place in after.items() if at not in changed}
-
-    def changes(self, roots: Iterable[Any]) -> dict[tuple[tuple[str, ...], str], Any]:
-        """Return the changed variables that `roots` can read, under the `name_of` their owner and their own name."""
-        changes = {}
-        with self._lock:
-            search = _Search(roots)
-            for place in search.bindings:
-                key, name = place.address
-                owner = search.owners.get(key)
-                if owner is None or not self.had(owner) or place.value is _MISSING or name == "__spec__":
-                    continue
-                inside = _Search([place.value], within=search).places().values()
-                if (path := name_of(owner)) and any(map(self._differs, (place, *inside))):
-                    changes[path, name] = place.value
-        return changes
-
-    def _differs(self, place: _Place) -> bool:
-        old = self._places.get(place.address)
-        return not _same(place.value, old.value if old else _MISSING)
-
-
-def name_of(value: Any) -> tuple[str, ...]:
-    """Return the path under which `named` finds a module, class or function, or () if it has none."""
-    if isinstance(value, ModuleType):
-        path: tuple[str, ...] = (value.__name__,)
-    else:
-        path = str(value.__module__), *value.__qualname__.split(".")
-    return path if named(path) is value else ()
-
-
-def named(path: tuple[str, ...]) -> Any:
-    """Return the module `path[0]` or the attribute in it that the rest names, without a `Sharded` around it."""
-    value: Any = sys.modules.get(path[0])
-    for name in path[1:]:
-        value = getattr(value, name, None)
-    return value.function if isinstance(value, Sharded) else value
-
-
 def _same(first: Any, second: Any) -> bool:
     if first is second:
         return True
@@ -225,7 +151,6 @@ def is_installed(module: object) -> bool:
 
 class _Uses(NamedTuple):
     variables: tuple[str, ...]  # global ones
-    assigned: tuple[str, ...]  # global ones
     names: frozenset[str]  # all that may name an attribute
     imports: tuple[str, ...]  # relative ones start with dots
 
@@ -234,15 +159,12 @@ class _Uses(NamedTuple):
 def _uses(code: CodeType) -> _Uses:
     """Return the names that a function uses, including those in nested functions and comprehensions."""
     variables, names, imports = list[str](), set[str](), list[str]()
-    assigned = list[str]()
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     for at, instruction in enumerate(instructions):
         if instruction.opcode in dis.hasname and instruction.opname != "STORE_ATTR":  # `__init__` stores them all
             names.add(instruction.argval)
         if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"):
             variables.append(instruction.argval)
-        elif instruction.opname == "STORE_GLOBAL":
-            assigned.append(instruction.argval)
         elif instruction.opname == "IMPORT_NAME":
             level, members = (each.argval for each in instructions[at - 2 : at])
             module, parts = "." * level + instruction.argval, instruction.argval.split(".")
@@ -253,12 +175,11 @@ def _uses(code: CodeType) -> _Uses:
         if isinstance(constant, CodeType):
             inner = _uses(constant)
             variables += inner.variables
-            assigned += inner.assigned
             imports += inner.imports
             names |= inner.names
         elif isinstance(constant, str):
             names.update([constant], re.findall(r"\{\w*\.(\w+)", constant))  # also fields such as "{0.rate}"
-    return _Uses(tuple(dict.fromkeys(variables)), tuple(assigned), frozenset(names), tuple(imports))
+    return _Uses(tuple(dict.fromkeys(variables)), frozenset(names), tuple(imports))
 
 
 def _cell_contents(cell: CellType) -> Any:
@@ -301,46 +222,33 @@ def _mapping_mode(array: Any) -> str | None:
 class _Search:
     """A breadth-first search for the places that functions can read.
 
-    Args:
-        roots: Where the search begins.
-        whole: Whether to include all attributes, and the global variables that are only assigned.
-        within: A search that found `roots`. This one then covers only what would be pickled together with them.
-
     Attributes:
         bindings: Places whose values are compared by identity.
         contents: Places whose values are computed anew for each comparison: lengths, items and hashes.
         imports: See `Definitions`.
-        owners: The module, class or function for the first part of an address.
-        seen: All objects that were reached, by `id`.
     """
 
-    def __init__(self, roots: Iterable[Any], whole: bool = False, within: _Search | None = None) -> None:
-        self._whole, self._within = whole, within
-        self.owners: dict[int, Any] = {}
-        self.seen: dict[int, Any] = {}
+    def __init__(self, roots: Iterable[Any]) -> None:
         self.bindings: list[_Place] = []
         self.contents: list[_Place] = []
         self.imports: dict[str, None] = {}
         self._queue = deque(roots)
         self._addresses: set[Hashable] = set()
-        self._names: set[str] = {*within._names} if within else set()
+        self._names: set[str] = set()
         # Of the user's modules, classes and objects, only the attributes that some code names are followed. Otherwise
         # a counter in `self` would cause a new trace in every step.
         self._namespaces: list[tuple[Any, Mapping[str, Any]]] = []
+        seen: dict[int, Any] = {}
         while self._queue:
             while self._queue:
-                if id(value := self._queue.popleft()) not in self.seen:
-                    self.seen[id(value)] = value
+                if id(value := self._queue.popleft()) not in seen:
+                    seen[id(value)] = value
                     self._visit(value)
-            everything = whole or not self._names.isdisjoint(_REFLECTION)
+            everything = not self._names.isdisjoint(_REFLECTION)
             for owner, namespace in self._namespaces:
                 for name in [*namespace]:
                     if name in self._names or (everything and not str(name).startswith("__")):
                         self._item(owner, namespace, name)
-
-    def places(self) -> dict[Hashable, _Place]:
-        """Return the places by address, without the numbers of attributes: unused attributes change those too."""
-        return {each.address: each for each in (*self.bindings, *self.contents) if each.address[1] is not len}
 
     def _bind(self, owner: Any, name: Hashable, read: Callable[[], Any], follow: bool = True) -> None:
         if (address := (id(owner), name)) not in self._addresses:
@@ -359,7 +267,7 @@ class _Search:
         kind = type(value)
         if kind is str:
             self._names.add(value)
-        elif kind in _SCALARS or (self._within and issubclass(kind, _NAMED) and name_of(value)):
+        elif kind in _SCALARS:
             pass
         elif kind is FunctionType:
             self._function(value)
@@ -367,7 +275,6 @@ class _Search:
             self._queue += (getattr(value, name) for name in _WRAPPERS[kind])
         elif issubclass(kind, ModuleType):
             if kind is ModuleType and not is_installed(value.__name__):
-                self.owners[id(vars(value))] = value
                 self._item(vars(value), vars(value), "__spec__", follow=False)  # a reload replaces it
                 self._namespaces.append((vars(value), vars(value)))
         elif issubclass(kind, type):
@@ -389,12 +296,7 @@ class _Search:
         uses = _uses(function.__code__)
         self._names |= uses.names
         self._namespaces.append((vars(function), vars(function)))
-        if self._within:
-            return
-        self.owners[id(function)] = self.owners[id(vars(function))] = function
-        if getattr(home := sys.modules.get(variables.get("__name__", "")), "__dict__", None) is variables:
-            self.owners[id(variables)] = home
-        for name in (*uses.variables, *uses.assigned) if self._whole else uses.variables:
+        for name in uses.variables:
             self._item(variables, variables, name)
         for name in uses.imports:
             with suppress(ImportError):  # a relative import outside a package fails when the function runs
@@ -408,7 +310,6 @@ class _Search:
         if is_installed(kind.__module__):
             return
         namespace = vars(kind)
-        self.owners[id(kind)] = kind
         self._queue += kind.__bases__
         self._compare(kind, len, namespace)
         self._namespaces.append((kind, namespace))
@@ -426,8 +327,7 @@ class _Search:
             self._compare(value, _items, value)
             self._queue += self.contents[-1].value
         elif is_numpy or accelerator_of(value):
-            # `Globals` does not read files that are mapped for writing, because the hosts see the same contents.
-            if _mapping_mode(value) not in (("r", "r+", "w+") if self._whole or self._within else ("r",)):
+            if _mapping_mode(value) != "r":
                 self._compare(value, _array_state, value)
         elif issubclass(kind, (bytearray, ArrayType)):
             self._compare(value, xxh3_64_intdigest, value)

@@ -319,7 +319,7 @@ class RemoteClient(BaseClient[RemoteArray]):
 
     def _register(self, program: Program) -> tuple[int, Sequence[Spec | None]]:
         number = next(self._numbers)
-        self._ask("register", number, shipping.packed(program))
+        self._ask("register", number, shipping.packed(program, same_script=False))
         return number, program.specs if program.sized else [None] * len(program.specs)
 
     def _submit(self, registered: tuple[int, Sequence[Spec | None]], arrays: list[RemoteArray]) -> list[RemoteArray]:

@@ -18,10 +18,10 @@ import platform
 import site
 import sys
 import sysconfig
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from threading import Lock
 from types import CodeType, FunctionType, ModuleType
@@ -29,48 +29,36 @@ from typing import Any
 
 import cloudpickle
 
-from hpcdist.controller.definitions import Definitions, Globals, named
+from hpcdist.controller.definitions import Definitions
 from hpcdist.controller.trace import Kernel, Program, Sharded
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Compute
 
 PYTHON = f"{platform.python_implementation()} {sys.version_info.major}.{sys.version_info.minor}"
 _REGISTRY = Lock()  # guards cloudpickle's global list of modules that it pickles by value
-_ABSENT = object()
 
 
-def packed(program: Program, shared: Globals | None = None) -> Program:
+def packed(program: Program, same_script: bool) -> Program:
     """Return a program that has its functions as bytes, in `functions`, and none of the user's objects elsewhere.
 
     Args:
         program: The traced program.
-        shared: The hosts' global variables, if they run the client's script. They then look up its module-level
-            functions by name, and get only the variables that the client has changed. Otherwise all its code is sent.
+        same_script: Whether the hosts run the client's script. They then look up its module-level functions by name,
+            and these share the host's global variables. Otherwise the client's own code is sent.
 
     Raises:
-        ArgumentError: A function, a constant or a changed variable cannot be pickled.
+        ArgumentError: A function or a constant cannot be pickled.
     """
     graph = copy.copy(program.graph)
     kernels: dict[int, Any] = {node.number: node.function for node in graph.nodes if isinstance(node, Compute)}
     graph.replace_nodes(replace(node, function=_packed) if isinstance(node, Compute) else node for node in graph.nodes)
-    roots = [
-        each.function if isinstance(each, Sharded) else each for one in kernels.values() for each in one.user_objects()
-    ]
-    imported = {} if shared else _imported_inside(roots)
-    changed = shared.changes(roots) if shared else {}
-    pickler = _Pickler(file := io.BytesIO(), shared)
+    imported = {} if same_script else _imported_inside(kernels.values())
+    pickler = _Pickler(file := io.BytesIO(), same_script)
     try:
-        with _by_value([] if shared else _own_modules()):
-            pickler.dump((kernels, imported, changed))
+        with _by_value([] if same_script else _own_modules()):
+            pickler.dump((kernels, imported))
     except (pickle.PicklingError, AttributeError, TypeError) as error:
-        message = f"{graph.name} cannot be pickled for sending to the hosts: {error}"
-        if changed:
-            names = ", ".join(".".join((*path, name)) for path, name in changed)
-            message += (
-                f". It is sent with the variables that changed after controller.run began: {names}. "
-                "If one of them is the cause, set it before controller.run."
-            )
-        raise ArgumentError(message) from error
+        raise ArgumentError(f"{graph.name} cannot be pickled for sending to the hosts: {error}") from error
     functions = pickle.dumps((PYTHON, file.getvalue(), pickler.sources))
     return replace(program, graph=graph, returned=None, functions=functions)
 
@@ -80,16 +68,11 @@ def unpacked(program: Program) -> dict[int, Kernel]:
     python, content, _ = pickle.loads(program.functions)
     if python != PYTHON:
         raise ImportError(f"the client runs {python} and this host {PYTHON}; functions need the same version")
-    kernels, imported, changed = pickle.loads(content)
-    if imported or changed:
-        for path, _ in changed:
-            if path[0] not in sys.modules:  # the client imported it after the start
-                importlib.import_module(path[0])
-        variables = {(named(path), name): value for (path, name), value in changed.items()}
-        context = partial(_assigned, variables) if changed else partial(_overlaid, sys.modules, imported)
+    kernels, imported = pickle.loads(content)
+    if imported:
         for kernel in kernels.values():
             old = kernel.function
-            kernel.function = Sharded(_inside(context, old.function), old.summed, None, old.sized)
+            kernel.function = Sharded(_with_modules(old.function, imported), old.summed, None, old.sized)
     return kernels
 
 
@@ -112,38 +95,18 @@ def _overlaid(table: dict[str, Any], entries: dict[str, Any]) -> Iterator[None]:
         table.update(hidden)
 
 
-@contextmanager
-def _assigned(variables: dict[tuple[Any, str], Any]) -> Iterator[None]:
-    """Give attributes a program's values temporarily. What the program assigns to them is kept in `variables`."""
-
-    def swap(owner: Any, name: str) -> None:
-        is_function = isinstance(owner, FunctionType)  # its defaults are not in `vars`
-        value = variables[owner, name]
-        present = getattr(owner, name, _ABSENT) if is_function else vars(owner).get(name, _ABSENT)
-        if value is not _ABSENT:
-            setattr(owner, name, value)
-        elif present is not _ABSENT:
-            delattr(owner, name)
-        variables[owner, name] = present
-
-    with ExitStack() as stack:
-        for owner, name in variables:
-            swap(owner, name)
-            stack.callback(swap, owner, name)
-        yield
-
-
-def _inside(context: Callable[[], AbstractContextManager[None]], function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_modules(function: Callable[..., Any], modules: dict[str, ModuleType]) -> Callable[..., Any]:
     @wraps(function)
     def call(*arguments: Any) -> Any:
-        with context():
+        with _overlaid(sys.modules, modules):
             return function(*arguments)
 
     return call
 
 
-def _imported_inside(roots: list[Any]) -> dict[str, ModuleType]:
+def _imported_inside(kernels: Iterable[Kernel]) -> dict[str, ModuleType]:
     """Return the client's own modules that the functions import in their bodies, importing them if necessary."""
+    roots = [each.function if isinstance(each, Sharded) else each for one in kernels for each in one.user_objects()]
     tried: set[str] = set()
     found: dict[str, ModuleType] = {}
     while names := [name for name in Definitions(roots).imports if name not in tried]:
@@ -182,9 +145,9 @@ class _Pickler(cloudpickle.Pickler):
         sources: The lines of each file or notebook cell from which code was pickled by value.
     """
 
-    def __init__(self, file: io.BytesIO, shared: Globals | None) -> None:
+    def __init__(self, file: io.BytesIO, same_script: bool) -> None:
         super().__init__(file)
-        self._shared = shared
+        self._same_script = same_script
         self.sources: dict[str, list[str]] = {}
 
     def reducer_override(self, value: Any) -> Any:
@@ -193,7 +156,7 @@ class _Pickler(cloudpickle.Pickler):
             if self._hosts_have(value, value.name):
                 return value.name
             return Sharded, (value.function, value.summed, None, value.sized)  # `like` is only used by the client
-        if self._shared and isinstance(value, FunctionType | type) and self._hosts_have(value, value.__qualname__):
+        if self._same_script and isinstance(value, FunctionType | type) and self._hosts_have(value, value.__qualname__):
             return NotImplemented
         if isinstance(value, CodeType):
             if value.co_filename not in self.sources:
@@ -207,7 +170,7 @@ class _Pickler(cloudpickle.Pickler):
             # Unlike cloudpickle, create the module before its contents, so that modules can import each other.
             return _new_module, (value.__name__,), {k: v for k, v in vars(value).items() if k != "__builtins__"}
         reduced = super().reducer_override(value)
-        if not self._shared and isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2:
+        if not self._same_script and isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2:
             # Drop cloudpickle's tracking ID. With it, a host would update the class that queued runs still use.
             create, (*arguments, _, extra), *state = reduced
             return create, (*arguments, None, extra), *state
@@ -218,10 +181,8 @@ class _Pickler(cloudpickle.Pickler):
         found: Any = sys.modules.get(module)
         for part in name.split("."):
             found = getattr(found, part, None)
-        if self._shared:
-            return found is value and (module != "__main__" or self._shared.had(value))
         by_value = module.partition(".")[0] in ("__main__", *cloudpickle.list_registry_pickle_by_value())
-        return found is value and not by_value
+        return found is value and (self._same_script or not by_value)
 
 
 def _new_module(name: str) -> ModuleType:

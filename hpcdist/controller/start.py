@@ -20,7 +20,6 @@ from mpi4py import MPI
 from hpcdist.controller.admin_server import AdminServer
 from hpcdist.controller.attach import ATTACHED, CONNECT, DEVICE, JOIN, LEAVE, OPENED, STOP, Address, announced, reach
 from hpcdist.controller.client import Client
-from hpcdist.controller.definitions import Globals
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.host import Host
 from hpcdist.controller.interrupter import Interrupter
@@ -63,12 +62,10 @@ def run(
 
     In a job started by `hpcdist controller attach`, all ranks become hosts of a client that runs in another job.
 
-    Lambdas and nested functions are sent with their variables. A module-level function sees the host's global
-    variables, except those that `program` has assigned or changed in place: these are sent whole, with rank 0's value.
-
-    Hosts keep an array for as long as the client refers to it. If a function raises, every dependent result raises
-    `HostError`, and unrelated work continues. The controller detects a killed job immediately, and an unreachable node
-    after 11 s.
+    A module-level function sees the host's global variables, and not those that `program` assigns. Lambdas and nested
+    functions are sent with their variables. Hosts keep an array for as long as the client refers to it. If a function
+    raises, every dependent result raises `HostError`, and unrelated work continues. The controller detects a killed job
+    immediately, and an unreachable node after 11 s.
 
     On GPUs, functions get CuPy arrays, but shapes are inferred with NumPy. A function that calls CuPy itself therefore
     needs `like=`; calls such as `np.zeros_like(x)` serve both libraries. Transfers are staged through host memory.
@@ -180,7 +177,7 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
         HostError: A sharded function failed and the program never observed the failure.
     """
     with while_it_runs:
-        client = Client(dispatcher, shared=Globals())
+        client = Client(dispatcher)
         try:
             result = client.run(program)
         except KeyboardInterrupt:

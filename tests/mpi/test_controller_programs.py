@@ -1,12 +1,10 @@
 """Controller programs: all-reduce across islands, pipelines, shared models and host memory limits."""
 
 import gc
-import sys
 import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
-from types import ModuleType
 
 import numpy as np
 import pytest
@@ -43,96 +41,6 @@ def test_returned_input_survives_reuse_of_the_receive_buffer(comm):
         one, other = client.allocate(1), client.allocate(1)
         there = [same.on(other)(client.scatter([float(number)], one)) for number in range(3)]
         assert [each.get()[0] for each in there[::-1]] == [2, 1, 0]
-
-    controller.run(program, comm=comm)
-
-
-# --- global variables ---
-
-SCRIPT = """
-import threading, types
-import numpy as np
-from hpcdist.controller import sharded
-
-RATE, MODEL, CACHE = 1, None, {}
-TABLE, W, V = {"rate": 1}, np.ones(5000), np.ones(1)
-OPTIONS, OWN = types.SimpleNamespace(rate=1), types.SimpleNamespace(rank=RANK, step=0)
-
-class Settings:
-    rate = 1
-    def get(self): return self.rate
-
-def helper(): return RATE
-
-@sharded
-def scale(x, v=V):
-    rate = helper() * TABLE["rate"] * W[-1] * v[0] * OPTIONS.rate * Settings().get()
-    return x * np.array([rate, OWN.rank, CACHE.setdefault("rank", RANK)], float)
-
-@sharded
-def load(x):
-    global MODEL
-    MODEL = x.copy()
-    return x
-
-@sharded
-def apply(x): return x * MODEL * RATE
-"""
-
-
-@pytest.fixture
-def script(comm, monkeypatch):
-    module = ModuleType("__main__")
-    monkeypatch.setitem(sys.modules, "__main__", module)
-    module.RANK = comm.rank
-    exec(SCRIPT, vars(module))
-    return module
-
-
-@pytest.mark.parametrize("called_before", [False, True])
-@pytest.mark.parametrize(
-    "change",
-    [
-        "RATE = 2",
-        "TABLE['rate'] = 2",
-        "W *= 2",
-        "V *= 2",
-        "OPTIONS.rate = 2",
-        "Settings.rate = 2",
-        "NEW = 2\ndef helper(): return NEW",
-        "class Settings:\n def get(self): return 2",
-    ],
-)
-def test_changed_globals_are_sent_and_the_others_stay_the_hosts_own(comm, script, change, called_before):
-    def program(client):
-        devices = client.allocate(1)
-        x, rank = client.scatter(np.ones(3), devices), client.dispatcher.resources.rank_of[devices.devices[0]]
-        if called_before:
-            assert [*script.scale.on(devices)(x).get()] == [1, rank, rank]
-        exec(f"{change}\nOWN.step += 1\nOWN.loss = 0", vars(script))
-        assert [*script.scale.on(devices)(x).get()] == [2, rank, rank]
-
-    controller.run(program, comm=comm)
-    assert comm.rank == 0 or script.scale.function(np.ones(3))[0] == 1
-
-
-def test_globals_that_a_sharded_function_assigns_stay_on_the_hosts(comm, script):
-    def program(client):
-        devices = client.allocate(1)
-        x = client.scatter([3.0], devices)
-        script.load.on(devices)(x).wait()
-        for script.RATE in (1, 2, 1):
-            assert script.apply.on(devices)(x).get() == 9 * script.RATE
-
-    controller.run(program, comm=comm)
-
-
-def test_a_changed_global_that_cannot_be_sent_is_named(comm, script):
-    def program(client):
-        devices = client.allocate(1)
-        script.TABLE["lock"] = script.threading.Lock()
-        with pytest.raises(ArgumentError, match=r"changed after controller.run began: __main__.TABLE\."):
-            script.scale.on(devices)(client.scatter(np.ones(3), devices))
 
     controller.run(program, comm=comm)
 

@@ -31,7 +31,7 @@ def mortal(function):
     """Make a sharded function that kills the calling host if it is in DOOMED."""
 
     def call(x, *rest):
-        if threading.get_ident() in globals()["DOOMED"]:  # the hosts are threads, and must not be sent a copy
+        if threading.get_ident() in DOOMED:
             raise Killed
         return function(x, *rest)
 

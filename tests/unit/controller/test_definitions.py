@@ -36,7 +36,7 @@ class LocalClient(BaseClient):
 
     def _register(self, program):
         self.traced += 1
-        packed = shipping.packed(program)
+        packed = shipping.packed(program, same_script=False)
         with without_own_modules():
             return shipping.unpacked(packed), program.specs[0]
 
