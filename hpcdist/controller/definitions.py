@@ -341,7 +341,7 @@ class _Search:
         for name, slot in (each for base in own for each in vars(base).items()):
             if type(slot) is MemberDescriptorType:
                 self._bind(value, name, partial(getattr, value, name, _MISSING))
-        if not kind.__dictoffset__ or type(attributes := vars(value)) is not dict:
+        if not kind.__dictoffset__ or type(attributes := getattr(value, "__dict__", None)) is not dict:
             return
         if "__wrapped__" in attributes and not own:
             self._queue.append(attributes["__wrapped__"])

@@ -26,7 +26,7 @@ class Mean:
 
 @pytest.mark.long
 def test_a_built_in_model_on_an_hdf5_file(tmp_path):
-    check_imports(tmp_path, 2, 309, "--data", str(teacher.cached()), "--batch", "512", "--optimizer", "adamw")
+    check_imports(tmp_path, 2, 310, "--data", str(teacher.cached()), "--batch", "512", "--optimizer", "adamw")
 
 
 @pytest.mark.soak

@@ -390,7 +390,7 @@ def test_calls_keep_no_array_alive_and_memory_stays_flat(comm, medium):
             assert kept() is None
 
     auto._fastest.cache_clear()  # its table might otherwise grow now, for the entries of earlier tests
-    calls(100)
+    calls(100 if medium == "python" else 500)  # fills the caches for most size classes
     gc.collect()
     tracemalloc.start()
     try:

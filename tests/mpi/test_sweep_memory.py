@@ -52,7 +52,7 @@ def test_the_peak_of_all_algorithms_is_within_the_checked_amount(collective, cha
         tracemalloc.reset_peak()
 
     sweep = Sweep(WORLD, asked)
-    monkeypatch.setattr(sweep, "_save", note_peak)
+    monkeypatch.setattr(sweep.files, "save", note_peak)
     footprint = memory.Footprint(WORLD.rank, sweep.topology, sweep.options)
     tracemalloc.start()
     try:

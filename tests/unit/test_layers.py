@@ -21,5 +21,6 @@ def test_only_allowlisted_modules_use_dynamic_imports():
     }
     users_modules = {"controller/shipping.py"}
     for_side_effects = {"data/chunks.py", "util/stop_request.py"}  # hdf5plugin's filters, and MPI_Init
-    allowed = lazy | torch | users_modules | for_side_effects
+    before_shutdown = {"collectives/call/blocking.py"}
+    allowed = lazy | torch | users_modules | for_side_effects | before_shutdown
     assert {path.relative_to(ROOT / "hpcdist").as_posix() for path in files} == allowed

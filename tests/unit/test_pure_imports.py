@@ -78,6 +78,7 @@ NEED_MPI = (
     "mpi.world",
     "parallel.pipeline.run",
     "parallel.pipeline.tied",
+    "parallel.pipeline.twins",
     "parallel.experts.dispatch",
     "parallel.experts.model",
     "parallel.experts.on_device",

@@ -109,7 +109,8 @@ finally:
 
 
 def test_an_exception_keeps_its_traceback_and_ends_the_job():
-    assert re.search(r"line 6, in train\nKeyError: 'my own mistake'", run(2, "-c", FAILING, "raise", succeeds=False))
+    output = run(2, "-c", FAILING, "raise", succeeds=False)
+    assert re.search(r"line 6, in train\n(    .*\n)*KeyError: 'my own mistake'", output)  # Python 3.13 adds the source
 
 
 def test_a_rank_that_exits_ends_the_job():
