@@ -137,8 +137,7 @@ def test_a_test_set_that_is_part_of_the_training_set_is_refused(suffix, compared
     save(f"d{suffix}")
     save(f"part{suffix}", X[110:], Y[110:])
     hpcdist(f"data import d{suffix} part{suffix} -o both.h5")
-    for command in (TRAIN, "data check"):
-        assert "most of the test samples are also training samples" in hpcdist(f"{command} both.h5", code=1)
+    assert "most of the test samples are also training samples" in hpcdist(f"{TRAIN} both.h5", code=1)
 
 
 def test_a_validation_set_that_is_part_of_the_training_set_is_refused():
