@@ -22,7 +22,6 @@ from types import CodeType
 from typing import Any
 
 from hpcdist.checkpoint.nested import is_tensor
-from hpcdist.sgd.loop.run import Run
 from hpcdist.util.paths import PACKAGE
 
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
@@ -371,7 +370,7 @@ def computed_from(
         if place and place[-1] in FORMS:
             return False
         holders = [_object(place[:end], scope) for end in range(1, len(place) + 1)]
-        is_step = place[1:] and place[-1] == "step" and isinstance(holders[-2], Run)
+        is_step = place[1:] and place[-1] == "step" and _is_run(holders[-2])
         if is_step or any(map(is_state, holders)) or (place and scope.code is code and _below(computed, place)):
             return True
         if place and depth and inspect.isfunction(function := holders[-1]):
@@ -400,6 +399,11 @@ def computed_from(
             places = (_place(each) for target in targets for each in getattr(target, "elts", [target]))
             computed.update(place for place in places if place and not inspect.ismodule(_object(place[:1], scope)))
     return computed
+
+
+def _is_run(value: Any) -> bool:
+    """Return whether `value` is a `Run`, whose module imports this one."""
+    return any(kind.__module__ == "hpcdist.sgd.loop.run" for kind in type(value).__mro__)
 
 
 def _below(lost: Lost, place: Place) -> Lost:
