@@ -41,7 +41,8 @@ def provided(variable):
 
 def installation():
     """Return the folders that hpcdist needs on the CUDA emulation."""
-    return [ROOT, Path(sys.base_prefix), provided("HPCDIST_CUPY_VENV")]
+    python = Path(sys.base_prefix)  # may be a symbolic link
+    return [ROOT, *sorted({python, python.resolve()}), provided("HPCDIST_CUPY_VENV")]
 
 
 class Centre(Slurm):
@@ -94,7 +95,7 @@ class Centre(Slurm):
     def export(self, folders):
         """Let the user reach `folders`: cover each closed parent with an open one that contains only these."""
         below = defaultdict(list)
-        for folder in sorted({folder.resolve() for folder in folders}):
+        for folder in sorted({path for folder in folders for path in (folder.absolute(), folder.resolve())}):
             if closed := [path for path in (folder, *folder.parents) if _is_closed(path)]:
                 below[closed[-1]] += folder.iterdir() if folder in closed else [folder]
         for parent, paths in below.items():
