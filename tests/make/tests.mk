@@ -237,6 +237,8 @@ test-torch: $(TORCH)/.installed
 	$(TORCH)/bin/python -m pytest -q --durations=5 --numprocesses 2 --dist worksteal -k "torch_programs or their_own_checks" \
 	    tests/jobs/test_pages.py tests/compat/test_released_programs.py
 	$(TORCH)/bin/python -m pytest -q tests/unit/checkpoint/test_checkpoint_export.py tests/unit/checkpoint/test_export_companion.py
+	$(TORCH)/bin/python -m pytest -q -k "change_of_a_tensor or containers_of_pytorch" \
+	    tests/unit/controller/test_definitions.py tests/unit/data/test_sample_seeds.py
 
 # More rank counts, the compiler, PyTorch's own suite, Fashion-MNIST, and a Hugging Face model, which is downloaded.
 torch-soak: $(TORCH)/.installed $(FASHION)

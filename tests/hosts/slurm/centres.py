@@ -95,7 +95,7 @@ class Centre(Slurm):
     def export(self, folders):
         """Let the user reach `folders`: cover each closed parent with an open one that contains only these."""
         below = defaultdict(list)
-        for folder in sorted({path for folder in folders for path in (folder.absolute(), folder.resolve())}):
+        for folder in sorted({path for given in folders for path in (given.absolute(), given.resolve())}):
             if closed := [path for path in (folder, *folder.parents) if _is_closed(path)]:
                 below[closed[-1]] += folder.iterdir() if folder in closed else [folder]
         for parent, paths in below.items():
