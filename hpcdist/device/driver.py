@@ -7,9 +7,11 @@ queries that CuPy lacks: which allocation contains an address, and whether CUDA 
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from itertools import permutations
@@ -229,6 +231,25 @@ def in_context(number: int) -> Iterator[None]:
         yield
     finally:
         _call("cuCtxSetCurrent", previous)
+
+
+@cache
+def collect_in_context() -> None:
+    """From now on, lend the program's context to any thread without one while the garbage collector runs in it.
+
+    A collection can start in any thread, such as the watchdog's. Freeing memory there would open a context on GPU 0.
+    """
+    loan = ExitStack()  # only one collection runs at a time
+
+    def lend(phase: str, _: object) -> None:
+        if phase == "stop":
+            loan.close()
+        elif threading.get_ident() != threading.main_thread().ident:
+            gpus = gpus_in_use()
+            if gpus and not current_context():
+                loan.enter_context(in_context(max(gpus)))
+
+    gc.callbacks.append(lend)
 
 
 @cache

@@ -1,5 +1,6 @@
 """hpcdist's threads have the context of the rank's GPU, and only if the program uses a GPU."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -63,4 +64,18 @@ def test_polls_of_a_host_plan_can_move_the_programs_own_device_messages(comm):
 def test_a_plan_that_another_thread_closes_opens_no_other_context(comm):
     with ThreadPoolExecutor(1) as thread:
         thread.submit(hpcdist.plan(comm, cupy.zeros(1 << 16, "f")).close).result()
+    assert driver.gpus_in_use() == [gpus.GPU.number]
+
+
+@cuda_emulation.only
+def test_a_collection_in_another_thread_opens_no_other_context():
+    def collect(garbage):
+        garbage.append(garbage)
+        del garbage
+        gc.collect()
+        return driver.current_context()
+
+    held = [[gpus.GPU.pinned(64, "f"), cupy.cuda.Memory(256)]]
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(lambda: collect(held.pop())).result() is None
     assert driver.gpus_in_use() == [gpus.GPU.number]
