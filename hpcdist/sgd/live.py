@@ -33,7 +33,7 @@ class LiveDict(dict[Any, Any]):
 
     def get(self, key: Any, default: Any = None) -> Any:
         """See `dict`."""
-        return self[key] if key in self else default  # noqa: SIM401, this is that method
+        return self[key] if key in self else default
 
     def items(self) -> Any:
         """See `dict`."""
