@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 LONG_TOTAL = 1 << 21  # elements of all ranks' long buffers; on any rank count, a chunk exceeds usual eager limits
 MOST_TOTAL = 52_000_000  # the same for a length that the code names: 64 MiB on each of 3 ranks
 MEDIUM = 1 << 9, 1 << 12, 1 << 15  # elements, for functions that choose by size
+BEYOND_16_BITS = 70_001  # elements, for functions that send the indices of sparse values
 LEAST_NAMED = 16  # a smaller number in the code is no length
 
 
@@ -37,6 +38,7 @@ class Values(Enum):
     HUGE = "huge values"
     MIXED = "both tiny and huge values"
     SPARSE = "mostly zeros"
+    RARE = "hardly any values but zeros"
     ONE_SPARSE = "mostly zeros on one rank"
     ZEROS = "only zeros"
     CANCELLING = "values that add up to zero"
@@ -80,6 +82,8 @@ class Case(NamedTuple):
                 terms[:, self.length // 2 : -1] *= 1 + call**2 * 2.0**-17
             elif self.values is Values.SPARSE:
                 terms[(abs(terms) < 1.8) | (np.arange(self.size) % 3 == call % 3)[:, None]] = 0
+            elif self.values is Values.RARE:
+                terms[:, :-1][abs(terms[:, :-1]) < 1.999] = 0
             elif self.values is Values.ONE_SPARSE:
                 terms[-call % self.size, 1:-1] = 0
             elif self.values is Values.ZEROS:

@@ -118,6 +118,14 @@ class Job:
         fault = self.world.outcome or self.world.call(lambda rank: self._call_function(rank, buffers[rank.number]))
         return fault if isinstance(fault, Fault) else None
 
+    def reverse_ranks(self) -> None:
+        """Give the following calls a new communicator, in which the ranks have the reverse order."""
+
+        def split(rank: Rank) -> None:
+            self.comms[rank.number] = self.comms[rank.number].Split(0, -rank.number)
+
+        self.world.call(split)
+
     def _call_function(self, rank: Rank, buffer: NDArray) -> Any:
         for module in rank.modules.modules.values() if self.on_gpu else ():
             vars(module).setdefault("isinstance", isinstance_as_in_cupy)

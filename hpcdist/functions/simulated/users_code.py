@@ -17,6 +17,7 @@ from hpcdist.util.paths import PACKAGE
 
 ARITHMETIC = ast.BinOp, ast.Constant, ast.Name, ast.operator, ast.Load
 LOGGING = {"print", "debug", "info", "warn", "warning", "error", "Abort", "exit"}
+COLLECTIVES = {"allreduce", "reduce", "allgather", "gather", "bcast", "scatter", "alltoall", "scan", "exscan"}
 CLOCKS = {"Wtime", "time", "monotonic", "perf_counter"}
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -78,7 +79,7 @@ class UsersCode:
             (file, body) for (file, node), body in bodies.items() if node.name in names and (file, node) not in entered
         ]
         found = [(file, block[0]) for file, block in blocks if block and _matters(block)]
-        found += [(file, loop) for file, node in entered for loop in _loops_with_deadlines(node)]
+        found += [(file, choice) for file, node in entered for choice in _timed_choices(node)]
         return sorted(found, key=lambda each: (each[0], each[1].lineno))
 
 
@@ -102,11 +103,22 @@ def _skipped(block: list[ast.stmt], missing: set[int]) -> Iterator[list[ast.stmt
             yield from _skipped(body, missing)
 
 
-def _loops_with_deadlines(function: Function) -> Iterator[ast.While]:
-    """Yield the loops that a clock can end. No simulated rank is late enough for that."""
-    for loop in ast.walk(function):
-        if isinstance(loop, ast.While) and CLOCKS.intersection(map(_name_of, ast.walk(loop.test))):
-            yield loop
+def _timed_choices(function: Function) -> Iterator[ast.stmt]:
+    """Yield the loops and conditional assignments that depend on a clock. No simulated rank is late enough for them."""
+    timed = {*CLOCKS}
+
+    def is_timed(node: ast.AST) -> bool:
+        return not timed.isdisjoint(map(_name_of, ast.walk(node)))
+
+    statements = (node for node in ast.walk(function) if isinstance(node, ast.Assign | ast.While))
+    for node in sorted(statements, key=lambda node: node.lineno):
+        if isinstance(node, ast.While):
+            if is_timed(node.test):
+                yield node
+        elif is_timed(node.value):
+            timed.update(target.id for target in node.targets if isinstance(target, ast.Name))
+            if any(isinstance(each, ast.IfExp) and is_timed(each.test) for each in ast.walk(node)):
+                yield node
 
 
 def _is_trivial_case(node: ast.stmt) -> bool:
@@ -132,6 +144,9 @@ def _matters(block: list[ast.stmt]) -> bool:
     """Return whether a block does more than log or fail."""
     if isinstance(block[-1], ast.Raise):
         return False
+    called = (each.func for node in block for each in ast.walk(node) if isinstance(each, ast.Call))
+    if any(_name_of(function).lower() in COLLECTIVES for function in called):
+        return True
     calls = [
         node.value.func if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) else node for node in block
     ]

@@ -107,6 +107,7 @@ class Verification:
             raise ValueError(self._faults[UNLOADABLE][1].lines[0])
         if self._faults:
             raise ScheduleError(printable_lines(f"{self._name} is wrong", *self._explanations(), self._what_works()))
+        self._try_other_uses(thorough[0])
         unreached = [f"{os.path.relpath(file, GivenPath())}:{node.lineno}" for file, node in self._code.unreached()]
         return Verdict(self._sizes, printable(abridged(unreached, 12)), [*map(printable, self._coverage())])
 
@@ -154,7 +155,8 @@ class Verification:
             first = next(cases.short_cases(usual))
             for values in [*Values][1:] if size in self._sizes[:4] else ():
                 if not (values.exponents and self._job_for(usual).is_lossy):
-                    for length in (first.length, cases.MEDIUM[1] + 1):
+                    longer = cases.BEYOND_16_BITS if values is Values.RARE else cases.MEDIUM[1] + 1
+                    for length in (first.length, longer):
                         self._try(Case(usual, length, Kind.VALUES, 3, values))
             if self._has_both_arrays:
                 self._try_setting(usual._replace(on_gpu=False), size <= 4, Kind.ARRAYS)
@@ -213,6 +215,22 @@ class Verification:
                     self._remarks[str(setting)] = f"{_arrays_of(setting)} were not checked, because {rejection}"
                 elif self._code.unreached() != before:
                     self._try_setting(setting, True, Kind.ARRAYS)
+
+    def _try_other_uses(self, size: int) -> None:
+        """Remark on failures with float64 or a second communicator. A function need not be written for those."""
+        usual = self._usual(size)
+        case = next(cases.short_cases(usual))
+        with suppress(NoVerdictError):
+            if fault := _fault_in(self._job(usual._replace(dtype="float64")), case, explains=True):
+                self._remarks["float64"] = f"it fails on float64: {'; '.join(fault.lines[:2])}"
+        with suppress(NoVerdictError):
+            job = self._job(usual)
+            _fault_in(job, case)
+            job.reverse_ranks()
+            if fault := _fault_in(job, case, explains=True):
+                self._remarks["communicator"] = (
+                    f"it fails on a second communicator with the ranks in another order: {'; '.join(fault.lines[:2])}"
+                )
 
     # --- one case ---
 

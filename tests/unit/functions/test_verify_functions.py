@@ -341,6 +341,8 @@ def test_the_ranks_of_a_node_share_a_communicator():
         (("if comm.size > 100:", "    return", SUM), 5),
         (("r = comm.Iallreduce(MPI.IN_PLACE, buffer)", "while not r.Test() and MPI.Wtime() < 1e99: pass"), 5),
         (("try:", f"    {SUM}", "except MPI.Exception:", "    comm.Barrier()"), 7),
+        ((SUM, "if comm.size > 100:", "    print(comm.allreduce(1))"), 6),
+        (("began = MPI.Wtime()", "took = MPI.Wtime() - began", "parts = 1 if took > 1e9 else 2", SUM), 6),
         (
             (
                 "def other(*_):",
@@ -435,3 +437,30 @@ def test_other_code_gets_no_verdict(case):
 @pytest.mark.parametrize(("ranks", "limit"), [("5000", "at most 1024 ranks"), ("1000", "the limit is 1,000,000")])
 def test_too_large_a_job_is_refused_with_the_limit(ranks, limit):
     assert limit in verify(SENDRECV, ranks, 2)
+
+
+def test_the_indices_of_sparse_values_must_fit_their_type():
+    text = function(
+        "where = np.flatnonzero(buffer)",
+        "if comm.allreduce(where.size) * 10 >= buffer.size:",
+        f"    return {SUM}",
+        "parts = comm.allgather((where.astype(np.uint16), buffer[where]))",
+        "buffer[:] = 0",
+        "for index, values in parts: buffer[index] += values",
+    )
+    assert "hardly any values but zeros" in verify(text, "2")
+    assert "verified for" in verify(text.replace("uint16", "int64"), "2", 0)
+
+
+@pytest.mark.parametrize(
+    ("line", "failure"),
+    [
+        (SUM, None),
+        ("comm.Allreduce(MPI.IN_PLACE, [buffer, MPI.FLOAT])", "on float64"),
+        ("MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, buffer)", None),
+        ("total = comm.reduce(buffer); buffer[:] = comm.bcast(None if MPI.COMM_WORLD.rank else total)", "on a second"),
+    ],
+)
+def test_the_uses_that_a_function_is_not_written_for_are_named(line, failure):
+    remarks = [each for each in verify(function(line), "2", 0).splitlines() if "it fails" in each]
+    assert [each.startswith(f"    it fails {failure}") for each in remarks] == [True] * bool(failure)
