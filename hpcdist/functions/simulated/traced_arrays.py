@@ -92,6 +92,10 @@ class Traced(np.ndarray):
         """See `np.ndarray.flat`."""
         return self.ravel() if self.flags.c_contiguous else refuse("uses `flat` on a strided array")
 
+    def resize(self, *arguments: Any, **keywords: Any) -> None:
+        """Give no verdict, because a traced array does not own its memory."""
+        refuse("resizes an array in place")
+
     def fill(self, value: Any) -> None:
         """See `np.ndarray.fill`."""
         self[...] = value

@@ -48,6 +48,7 @@ def test_a_ring_on_a_terabyte_needs_no_memory():
         ("buffer[-1] += 1e-30", r"buffer\[1002:1003\] holds a constant from mine.py:22"),
         ("memoryview(buffer).tolist()", "uses the array's memory at mine.py:22"),
         ("np.ones(buffer.size, 'f4')[:] = buffer", "uses the array's memory at mine.py:22"),
+        ("buffer.copy().resize(9, refcheck=False)", "resizes an array in place at mine.py:22"),
         ("comm.Bcast(buffer)", "the messages of its Bcast at mine.py:22 are MPI's own"),
         ("buffer[:] = comm.bcast(buffer)", "the messages of its bcast at mine.py:22 are MPI's own"),
         ("type(buffer) is np.ndarray and np.nan_to_num(buffer, copy=False)", "at mine.py:20 does more than its trace"),
