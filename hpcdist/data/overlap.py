@@ -17,6 +17,7 @@ COMPARED_SAMPLES = 25_000
 RUNS = 128  # of consecutive samples, which represent a larger set
 EVALUATION_EFFORT = 32  # an evaluation compares this many times as many training samples
 LEAST_SHARED = 5  # samples
+COINCIDENCE = 1e-4  # the chance below which even fewer shared samples count
 TOLERATED_SHARE = 0.1  # public data sets have a few duplicates
 
 
@@ -48,7 +49,8 @@ def overlaps(
         tested = _hashes(data, split, scored_runs)
         chance = repeats[repeats > 1].sum() / repeats.sum()  # that a new sample is a repeat
         shared = len(np.intersect1d(learned, tested))
-        return bool(shared >= LEAST_SHARED and shared > (share + 3 * chance) * len(tested))
+        is_most_of_few = 2 * shared > len(tested) and (chance + 1 / repeats.sum()) ** shared < COINCIDENCE
+        return bool((shared >= LEAST_SHARED or is_most_of_few) and shared > (share + 3 * chance) * len(tested))
 
     is_costly = any(each.file.is_costly and not each.file.copy for each in (data, training))
     if is_costly or trained > effort * count or scored > count:

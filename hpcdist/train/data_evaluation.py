@@ -202,7 +202,7 @@ def _file_for_evaluation(config: Config, stored: Mapping[str, Any]) -> Path:
     if config.data in BUILTIN_DATASETS or not (needs_import(path) or is_foreign_hdf5(path, stored)):
         return file_of(config, stored)
     options = detection(config, stored)
-    with importing.advising_import(path, options, ()):
+    with importing.advising_import(path, options, (), is_table(config.data)):
         if is_table(config.data):
             return _table_for_evaluation(config, stored)
         options = replace(options, datasets=tuple(trained.get(DATASETS, ())))

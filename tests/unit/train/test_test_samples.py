@@ -329,3 +329,15 @@ def test_a_model_with_its_own_loss_may_be_tested_on_new_counts():
     hpcdist("train --data d.h5 --steps 2 --model own.py:Line")
     assert summary()["test_loss"] == pytest.approx(np.mean((Y + 3) ** 2))
     assert "store them as floats" in hpcdist("train --data d.h5 --model own.py:Classifier --out other", code=1)
+
+
+def test_a_few_training_samples_are_no_test_set():
+    save("d.npz")
+    hpcdist("data import d.npz -o d.h5")
+    hpcdist(f"{TRAIN} d.h5")
+    with h5py.File("d.h5") as file:
+        x, y = file["train/x"][:3], file["train/y"][:3]
+    save("learned.npz", x, y)
+    assert LEARNED in hpcdist("evaluate run --data learned.npz", code=1)
+    save("new.npz", np.vstack([x[:1], -x[1:]]), y)
+    assert scores("new.npz")[0] == 3
