@@ -35,6 +35,7 @@ from hpcdist.sweep.record import (
     ranked,
     short_names,
     slow_motion_notes,
+    speedup,
 )
 from hpcdist.sweep.styles import Style, is_baseline, styles_of
 from hpcdist.util import charts
@@ -137,19 +138,26 @@ def notes_of(records: Sequence[Record]) -> str:
     return "".join(f"\n{note}" for note in (*slow_motion_notes(records), *captions))
 
 
-def ratios(records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None) -> Figure:
-    """Plot the time of the MPI library's call divided by the time of each hpcdist algorithm."""
-    calls = {record.algorithm for record in records if record.algorithm.startswith(CALL)}
-    library = calls.pop() if len(calls) == 1 else "the MPI library"
+def ratios(
+    records: Sequence[Record], gpus: Sequence[str] = (), styles: Mapping[str, Style] | None = None, over: str = ""
+) -> Figure:
+    """Plot the time of the algorithm `over`, by default the MPI library's call, divided by that of each other one."""
+    names = {record.algorithm for record in records}
+    if over:
+        baselines = {over}
+        ylabel = f"speed-up over {short_names(names)[over]}{kinds.mark(over, names)}"
+    else:
+        baselines = {name for name in names if name.startswith(CALL)}
+        ylabel = f"time of {min(baselines) if len(baselines) == 1 else 'the MPI library'} / hpcdist"
     cases = by_route(records, _case)
     grid = charts.panels(len(cases), (5.2, 4.0), (2.8, 0.6), sharey=True)
     for axes, panel in zip(grid.flat, cases, strict=False):
-        baseline = _ratios(axes, panel, styles or styles_of(row.algorithm for row in records))
+        baseline = _ratios(axes, panel, styles or styles_of(names), baselines)
         _set_title(
             axes, panel, records, f"against {label_of(baseline.algorithm, baseline)}" * (baseline.memory != HOST)
         )
     for axes in grid[:, 0]:
-        axes.set_ylabel(f"time of {library} / hpcdist")
+        axes.set_ylabel(ylabel)
     return charts.finish(grid[0, 0].figure, _title(records, gpus), lambda line: -np.asarray(line.get_ydata())[-1])
 
 
@@ -225,24 +233,18 @@ def _ranks(record: Record) -> str:
     return f"{record.ranks} rank{'s'[: record.ranks > 1]}, {record.nodes} node{'s'[: record.nodes > 1]}"
 
 
-def _ratios(axes: Axes, records: Sequence[Record], styles: Mapping[str, Style]) -> Record:
+def _ratios(axes: Axes, records: Sequence[Record], styles: Mapping[str, Style], baselines: set[str]) -> Record:
     """Draw one panel, and return a result of its baseline."""
-    calls = sorted((each for each in records if each.algorithm.startswith(CALL)), key=lambda each: each.path == AWARE)
+    calls = sorted((each for each in records if each.algorithm in baselines), key=lambda each: each.path == AWARE)
     library = {record.nbytes: record for record in calls}
-    curves = _curves([record for record in records if not record.algorithm.startswith(CALL)], styles)
+    curves = _curves([record for record in records if record.algorithm not in baselines], styles)
     speedups = {
-        label: [(each.nbytes, _speedup(library[each.nbytes], each)) for each in curve.points if each.nbytes in library]
+        label: [(each.nbytes, speedup(library[each.nbytes], each)) for each in curve.points if each.nbytes in library]
         for label, curve in curves.items()
     }
     charts.draw(axes, speedups, styles={label: curve.style for label, curve in curves.items()})
     charts.ratios(axes)
     return calls[-1]
-
-
-def _speedup(baseline: Record, record: Record) -> Spread:
-    """Return the speed-up of hpcdist over the MPI library, with the range that their spreads allow."""
-    theirs, ours = baseline.spread, record.spread
-    return Spread(theirs.median / ours.median, theirs.low / ours.high, theirs.high / ours.low, ours.count)
 
 
 def _coloured(records: Sequence[Record]) -> list[str]:

@@ -13,7 +13,8 @@ ENGINE = "engine"
 PLAIN = "plain"
 LIBRARY = "library"
 WHERE = {ENGINE: "on the engine", PLAIN: "in plain messages"}
-CAPTION = "Plain code and the engine are ranked apart: only the engine runs in C, and sends segments between hosts"
+DIFFERENCE = "only the engine runs in C, and sends segments between hosts"
+CAPTION = f"Plain code and the engine are ranked apart: {DIFFERENCE}"
 REPEAT = re.compile(r"#\d+\Z")  # ends a name that a training study has twice
 
 

@@ -14,7 +14,7 @@ import click
 
 from hpcdist.collectives.choose.table import Rule, Selection
 from hpcdist.schedule import cost
-from hpcdist.sweep import report, tune
+from hpcdist.sweep import report, speedups, tune
 from hpcdist.sweep.headers import check_header
 from hpcdist.sweep.reader import INVALID_FILE, read_json
 from hpcdist.sweep.record import (
@@ -22,13 +22,14 @@ from hpcdist.sweep.record import (
     Record,
     gpus_of,
     grouped,
+    labelled,
     on_default_route,
     point,
     point_as_run,
     write_csv,
 )
 from hpcdist.util import atomic_files, typed_json
-from hpcdist.util.parameters import reported
+from hpcdist.util.parameters import comparison_options, reported
 from hpcdist.util.sizes import plural
 from hpcdist.util.text_files import printable
 
@@ -60,6 +61,15 @@ ONLY_WHOLE_NODES = "note: the table has rules only for whole nodes, and none fro
     "as for --figure.",
 )
 @click.option("--tune", "table", type=FILE, help='Write a selection table for algorithm="auto" to this file.')
+@comparison_options
+@click.option(
+    "--speedup",
+    "speedup_files",
+    type=FILE,
+    multiple=True,
+    help="Write the speed-ups over --baseline to this file: a figure for .png, .svg or .pdf, and a table for .md or "
+    ".tex. Repeat this for each file.",
+)
 @reported(OSError, ValueError)
 def merge(
     sweeps: tuple[Path, ...],
@@ -69,6 +79,9 @@ def merge(
     ratios: Path | None,
     scaling: Path | None,
     table: Path | None,
+    baseline: str | None,
+    labels: tuple[tuple[str, str], ...],
+    speedup_files: tuple[Path, ...],
 ) -> None:
     """Merge the files that several sweeps wrote with --json.
 
@@ -78,19 +91,21 @@ def merge(
     Measurements with the default segment size count as the same, even if releases chose different sizes. The exit code
     is 1 if any sweep recorded a wrong result.
     """
+    for file in speedup_files:
+        if not baseline or file.suffix not in speedups.SUFFIXES:
+            raise ValueError(f"--speedup needs --baseline, and a file with one of {', '.join(speedups.SUFFIXES)}")
     heads, records, owners = collect(sweeps)
+    speedups.require_known(baseline, labels, {record.algorithm for record in records})
     for head in heads:
         remark = ", interrupted: the results are incomplete" if head["interrupted"] else ""
         click.echo(printable(f"{head['file']}: {head['machine']['ranks']} ranks, {head['start_time']}{remark}"))
-    outputs = Outputs(json_, csv, table, figure_, ratios, scaling)
+    outputs = Outputs(json_, csv, table, figure_, ratios, scaling, baseline=baseline, speedups=speedup_files)
     rules = outputs.write_tables(heads, records, owners)
     if table and any(map(_splits_node, heads)):
         click.echo(ONLY_WHOLE_NODES)
-    for line in (
-        *report.fastest_summary(records),
-        *report.format_rules(rules),
-        *outputs.draw(heads, records),
-    ):
+    with labelled(dict(labels)):
+        notes = outputs.draw(heads, records)
+    for line in (*report.fastest_summary(records), *report.format_rules(rules), *notes):
         click.echo(printable(line))
     sys.exit(int(any(record.wrong for record in records)))
 
@@ -105,6 +120,8 @@ class Outputs(NamedTuple):
     ratios: Path | None = None
     scaling: Path | None = None
     has_all_paths: bool = True  # in the figures over sizes
+    baseline: str | None = None
+    speedups: Sequence[Path] = ()  # over the baseline
 
     def write_tables(self, heads: list[dict[str, Any]], records: list[Record], owners: list[int]) -> Sequence[Rule]:
         """Write the JSON file, the CSV file and the selection table, and return the rules that were written."""
@@ -121,14 +138,16 @@ class Outputs(NamedTuple):
         return rules
 
     def draw(self, heads: list[dict[str, Any]], records: list[Record]) -> list[str]:
-        """Write the figures, and return a comment line for each one that has no data."""
+        """Write the figures and the speed-ups. Return a comment on each figure without data, and the speed-ups."""
         from hpcdist.sweep import figure, scaling  # in a study, only rank 0 needs Matplotlib
 
         notes = scaling.write(records, heads[-1], self.scaling) if self.scaling else []
         gpus = gpus_of(head["machine"] for head in heads)
-        return notes + figure.write(
-            records if self.has_all_paths else on_default_route(records), self.figure, self.ratios, gpus
-        )
+        shown = records if self.has_all_paths else on_default_route(records)
+        notes += figure.write(shown, self.figure, self.ratios, gpus)
+        if self.baseline:
+            notes += speedups.write(records, self.baseline, self.speedups, gpus)
+        return notes
 
 
 def _print_note(note: str) -> None:

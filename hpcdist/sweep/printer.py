@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, product
 from time import monotonic
@@ -25,7 +26,7 @@ from hpcdist.sweep.result_files import ResultFiles
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util.text_files import printable
 
-LIVE_AFTER = 20.0  # seconds after which a sweep also prints each result as it is measured, as a study always does
+LIVE_AFTER = 20.0  # seconds after which a sweep without a result file also prints each result as it is measured
 
 
 class Printer:
@@ -49,7 +50,7 @@ class Printer:
         self.topology = transport_of(comm).topology
         self.report = files.report
         self._files = files
-        self._live_from = began + (0 if options.study else LIVE_AFTER)
+        self._live_from = math.inf if options.json or options.csv else began + LIVE_AFTER
         self._live_lines: list[str] = []  # not printed yet; a short sweep prints only its tables
 
     def head(self, network: Network, notes: list[str]) -> None:
@@ -116,9 +117,12 @@ class Printer:
         if self.report.interrupted:
             self.echo(["# interrupted: only the sizes above were measured"])
 
-    def summary(self, figure_notes: list[str], named: tuple[str, ...]) -> None:
-        """End the output with the fastest algorithm at each size, the selection table's rules, and the files."""
+    def ranking(self, named: tuple[str, ...]) -> None:
+        """Print the fastest algorithm at each size."""
         self.echo(report.fastest_summary(self.report.results, named))
+
+    def summary(self, figure_notes: list[str]) -> None:
+        """End the output with the selection table's rules and the files."""
         if self.options.tunes:
             self.echo(report.format_rules(tune.rules(self.report.results, self._files.links)))
         options = self.options

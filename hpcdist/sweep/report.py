@@ -148,7 +148,7 @@ def foot(records: Sequence[Record], failing: Iterable[str] = ()) -> Iterator[str
 
 
 def fastest_summary(records: Sequence[Record], asked: Sequence[str] = ()) -> Iterator[str]:
-    """Yield the summary that ends a sweep's output: the fastest of each kind per size, and the libraries' times.
+    """Yield the summary of a sweep: the fastest of each kind per size, and the libraries' times.
 
     A second line has the unbeaten algorithms, explicit code, and those that the user has `asked` for.
     """

@@ -17,10 +17,11 @@ from hpcdist.device import Accelerator
 from hpcdist.functions.failures import UNRETURNED
 from hpcdist.mpi.collective_errors import agree, on_root
 from hpcdist.mpi.machine import library_name
+from hpcdist.sweep import speedups
 from hpcdist.sweep.collectives import BLOCKING
 from hpcdist.sweep.merge import ONLY_WHOLE_NODES, Outputs, collect
 from hpcdist.sweep.options import Options
-from hpcdist.sweep.record import Record
+from hpcdist.sweep.record import Record, labelled
 from hpcdist.sweep.report import comment
 from hpcdist.sweep.run import Sweep
 from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
@@ -59,6 +60,8 @@ class Study:
             figure=folder / "busbw",
             scaling=folder / "scaling",
             has_all_paths=False,
+            baseline=options.baseline,
+            speedups=[folder / f"speedup{suffix}" for suffix in speedups.SUFFIXES],
         )
         self.named_outputs = Outputs(options.json, options.csv, options.tune, options.figure, options.ratios)
         self._figure_notes: list[str] = []
@@ -73,7 +76,7 @@ class Study:
         Raises:
             AgreedError: On all ranks, if a sweep cannot run. The results of the earlier ones have been written.
         """
-        with ExitStack() as reserved:
+        with ExitStack() as reserved, labelled(dict(self.options.labels)):
             problem = self._problem() if self.comm.rank == 0 else None
             agree(self.comm, problem is None, problem or "")
             self._label = on_root(self.comm, lambda: reserved.enter_context(job_label(self.folder)))
@@ -105,7 +108,8 @@ class Study:
         return code
 
     def _print_files(self) -> None:
-        names = [name for name in MAIN_FILES if exists(self.folder / name)]
+        speedup_files = [file.name for file in self.outputs.speedups if self.options.baseline]
+        names = [name for name in (*speedup_files, *MAIN_FILES) if exists(self.folder / name)]
         self._echo(f"The results are in {self.folder}: {', '.join(names)}")
         if TABLE in names:
             if not all(shape.is_whole for shape in self.shapes):
@@ -120,6 +124,10 @@ class Study:
             heads, _, _ = collect(self._sweep_files(), lambda note: None)
         except (OSError, ValueError) as error:
             return f"{error}; the study merges all sweeps in its folder, so move that file away"
+        try:
+            speedups.require_known(self.options.baseline, self.options.labels, self._names())
+        except ValueError as error:
+            return str(error)
         for head in heads:
             if (other := head["machine"].get("mpi")) and other != library_name():
                 return (
@@ -129,6 +137,11 @@ class Study:
         if heads:
             self._echo(f"note: the earlier results in {self.folder} are kept, unless they are measured again")
         return None
+
+    def _names(self) -> set[str]:
+        """Return the algorithms that the study can compare."""
+        sweeps = [each.sensible(self.topology) for each in self.options.by_collective()]
+        return {name for each in sweeps for name in each.names if name != each.what.nonblocking}
 
     def _sweep(self, shape: Shape, stop: StopRequest, comm: MPI.Intracomm) -> tuple[int, bool]:
         """Sweep the ranks `comm` of `shape`. Return the exit code, and whether the sweep has reached its end."""

@@ -58,6 +58,31 @@ def study_counts(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def _label(text: str) -> tuple[str, str]:
+    name, _, label = text.partition("=")
+    if not (name and label.strip()):
+        raise ValueError(f"a label must have the form ALGORITHM=TEXT, got {text!r}.")
+    return name, label.strip()
+
+
+def comparison_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options --baseline and --label of a study's report to a click command."""
+    label = click.option(
+        "--label",
+        "labels",
+        type=Parsed("label", _label),
+        multiple=True,
+        metavar="ALGORITHM=TEXT",
+        help="Show ALGORITHM as TEXT in the figures and in the table of speed-ups. Repeat this for each algorithm.",
+    )
+    baseline = click.option(
+        "--baseline",
+        metavar="ALGORITHM",
+        help="Show each algorithm's speed-up over this one, such as ring or MPI_Allreduce, by rank count and size.",
+    )
+    return baseline(label(command))
+
+
 class Chosen(Listed):
     """Click parameter type for a comma-separated list of names, each of which must be one of the choices `there`.
 

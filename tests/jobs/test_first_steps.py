@@ -78,21 +78,22 @@ def test_help_is_short_and_names_every_option(name):
         assert option.hidden or all(option.opts[0] in text for text in (short, full))
 
 
-def test_a_short_sweep_prints_each_result_once_and_ends_with_its_verdict_and_files(tmp_path):
-    patient = "import math, hpcdist.cli.main as cli, hpcdist.sweep.printer as p; p.LIVE_AFTER = math.inf; cli.main()"
+AS_IF_LONG = "import hpcdist.cli.main as cli, hpcdist.sweep.printer as p; p.LIVE_AFTER = 0; cli.main()"
+
+
+def test_a_sweep_with_a_result_file_prints_its_ranking_first_and_each_result_once(tmp_path):
     sweep = (
         "sweep --min-bytes 4096 --max-bytes 4096 --algorithm binary-blocks --no-library --json a.json --figure b.png"
     )
-    done = run(tmp_path, "-n", "2", sys.executable, "-c", patient, *sweep.split())
+    done = run(tmp_path, "-n", "2", sys.executable, "-c", AS_IF_LONG, *sweep.split())
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
     assert sum(line.split()[:1] == ["4096"] or line.split()[:2] == ["#", "4096"] for line in lines) == 1
-    assert lines[-7].startswith("# Fastest hpcdist algorithm")
+    assert done.stdout.index("# Fastest hpcdist algorithm") < done.stdout.index("# Algorithm: binary_blocks")
     assert lines[-1] == "# Wrote a.json, b.png"
     assert {row["algorithm"] for row in json.loads((tmp_path / "a.json").read_text())["results"]} == {"binary_blocks"}
 
 
-def test_a_long_sweep_prints_its_results_as_they_are_measured(tmp_path):
-    eager = "import hpcdist.cli.main as cli, hpcdist.sweep.printer as p; p.LIVE_AFTER = 0; cli.main()"
-    done = run(tmp_path, "-n", "2", sys.executable, "-c", eager, "sweep", "--max-bytes", "8", "--algorithms", "ring")
+def test_a_long_sweep_without_a_result_file_prints_its_results_as_they_are_measured(tmp_path):
+    done = run(tmp_path, "-n", "2", sys.executable, "-c", AS_IF_LONG, "sweep", "-e", "8", "--algorithms", "ring")
     assert done.stdout.index("# Each result as it is measured") < done.stdout.index("# Algorithm: ring")

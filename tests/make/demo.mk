@@ -12,7 +12,8 @@ DEMO_TRAIN := $(DEMO_RUN) train $(DEVICE) --data digits --model mlp --seed 5 --l
     --algorithm binary_blocks --out $(DEMO)/train --checkpoint-every 45
 EPOCH_LINES := sed -nE 's/ +[0-9:]+ elapsed.*//; /^(epoch|complete)|resumed from/p'
 SWEEP_LINES := awk '/^. [^ ]/ { is_note = /^. (note|Out of bounds)/ } /^[^\043]/ { is_note = 0 } \
-    /Fastest hpcdist algorithm/ { is_summary = 1 } is_note || is_summary'
+    /Fastest hpcdist algorithm/ { is_summary = 1 } /^. (slower than predicted|Out of bounds)/ { is_summary = 0 } \
+    is_note || is_summary'
 # $(call logged,NAME,FILTER,COMMAND): keep the command's output in the demo folder and show a part of it.
 logged = @$(3) > $(DEMO)/$(1).log && $(2) $(DEMO)/$(1).log
 

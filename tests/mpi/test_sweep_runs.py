@@ -71,9 +71,9 @@ def test_sweep_writes_json_csv_selection_table_and_figure(folder, capsys):
     assert ("auto, 8 B float32 sum" in text) == (WORLD.rank == 0)
     if WORLD.rank == 0:
         verdict, _, files = text.partition("# Fastest hpcdist algorithm")[2].partition("#\n# Wrote ")
-        _, *summary = verdict.splitlines()
         assert {str(path) for path in folder.rglob("*.*")} == set(files.replace(",", "").replace("#", "").split())
-        sizes, rules = verdict.split("# Selection table: ")
+        sizes, rules = verdict.split("# Algorithm: ")[0], verdict.split("# Selection table: ")[1]
+        summary = [*sizes.splitlines(), *rules.splitlines()]
         assert (sizes.count(" ring "), sizes.count(" recursive_doubling ")) == (3, 3), "at each of three sizes"
         assert all("segments: " in line for line in rules.splitlines()[1:]), "only the rules follow"
         assert max(map(len, summary)) <= 100

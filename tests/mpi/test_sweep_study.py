@@ -117,7 +117,7 @@ def test_a_stop_within_a_large_size_keeps_its_finished_batches(comm, folder, for
     assert sum(not line.startswith("#") for line in capsys.readouterr().out.splitlines()) == (WORLD.rank == 0)
 
 
-def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, folder, drawn, monkeypatch, capsys):
+def test_a_kill_would_find_the_tables_and_figures_of_the_sizes_before(comm, folder, drawn, monkeypatch, capsys):
     seen = []
     monkeypatch.setattr(result_files, "REDRAW", 0)
     at_second_size(
@@ -127,7 +127,7 @@ def test_a_kill_would_find_rows_tables_and_figures_of_the_sizes_before(comm, fol
     if WORLD.rank == 0:
         ((text, saved, figures),) = seen
         assert all(line.startswith("#") for line in text.splitlines())
-        assert ["#", "8", "float32", "sum", "ring"] in [line.split()[:5] for line in text.splitlines()]
+        assert "float32" not in text, "the files have the rows, so they are printed only once, at the end"
         assert saved == figures[-1] == {(2, 8)}
 
 
@@ -187,3 +187,20 @@ def test_a_machine_that_slows_down_does_not_make_the_slowest_algorithm_win(comm,
     asked = options(algorithms=("ring", "tree"), library=False, max_bytes=8, samples=9, tune=folder / "t.json")
     assert Sweep(comm, asked).run() == 0
     assert [bracket.algorithm for bracket in Selection.load(folder / "t.json").rules[0].choose] == ["tree"]
+
+
+def test_a_study_ends_with_the_speed_ups_over_its_baseline(comm, folder, capsys):
+    asked = options(study=folder, max_bytes=8, baseline="ring", labels=(("recursive_doubling", "RD"),))
+    assert Study(comm, asked).run() == 0
+    if WORLD.rank == 0:
+        rows = [line.strip("| ").split("|") for line in (folder / "speedup.md").read_text().splitlines()[2:]]
+        assert "RD" in map(str.strip, rows[0])
+        assert [int(row[0]) for row in rows[2:]] == [*COUNTS]
+        assert (folder / "speedup.pdf").read_bytes().startswith(b"%PDF")
+        assert "# Speed-up over ring" in capsys.readouterr().out.rpartition("Collective test concluded")[2]
+
+
+def test_a_baseline_that_is_not_measured_is_refused_before_measuring(comm, folder):
+    with pytest.raises(AgreedError, match=r"--baseline must name one of .*ring; got 'tree'"):
+        Study(comm, options(study=folder, baseline="tree")).run()
+    assert not [*folder.glob("*.json")]

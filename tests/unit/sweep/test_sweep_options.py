@@ -39,6 +39,8 @@ from hpcdist.sweep.record import LIBRARY
         (["--collective", "allgather", "--library-algorithms"], "requires --collective allreduce, got allgather"),
         (["--collective", "allgather", "--algorithms", "tree"], "unknown allgather algorithm 'tree'; choose from ring"),
         (["--nodes", "2,3"], "add --study FOLDER"),
+        (["--baseline", "ring"], "add --study FOLDER, or use hpcdist merge"),
+        (["--study", "a", "--label", "ring"], "ALGORITHM=TEXT, got 'ring'"),
         (["--study", "a", "--nodes", "2,0"], "a whole number of at least 1, got '0'"),
         (["--json", "a", "--tune", "./a"], "a is used for two outputs"),
         (["--figure", "a", "--csv", "a.svg"], "a.svg is used for two outputs"),
