@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from support.compiled_cases import FUNCTIONS, MAIN, check_bits, name_of, write_functions
+from support.training import train
 
 import hpcdist
 from hpcdist.functions.simulated import process
@@ -114,3 +115,12 @@ def test_an_optimizer_takes_the_steps_of_the_function(comm, folder):
                 optimizer.step({name: random.normal(size=each.shape).astype("f4") for name, each in weights.items()})
         results.append([each.tobytes() for each in weights.values()])
     assert results[0] == results[1]
+
+
+def test_the_trainer_resumes_with_the_bits_of_the_function(folder):
+    name = name_of("traeff", folder)
+    whole = train(folder / "explicit", algorithm=f"explicit:{name}", epochs=1, checkpoint_every=7)
+    first = train(folder / "first", algorithm=f"compiled:{name}", epochs=1, checkpoint_every=7, keep=9)
+    checkpoint = str(folder / "first" / "checkpoints" / "step-00000007")
+    rest = train(folder / "rest", algorithm=f"compiled:{name}", epochs=1, resume=checkpoint)
+    assert whole == first == first[:7] + rest

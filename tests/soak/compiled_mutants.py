@@ -31,13 +31,16 @@ def main():
             try:
                 hpcdist.plan(comm, np.zeros(count, "f4"), algorithm=f"compiled:{name}").close()
             except hpcdist.ArgumentError as error:
-                outcomes["wrong" if " is wrong on " in str(error) else "refused"] += 1
+                if " is wrong on " in str(error):
+                    outcomes["wrong"] += 1
+                else:
+                    outcomes["uses collectives" if "are MPI's own" in str(error) else "refused"] += 1
                 continue
             check_bits(comm.Dup(), name, count)
             outcomes["compiled with its own bits"] += 1
     if comm.rank == 0:
         print(f"{comm.size} ranks, seed {given.seed}: {dict(outcomes)}")
-    assert outcomes["compiled with its own bits"]
+    assert outcomes["compiled with its own bits"] >= max(1, 2 * outcomes["refused"]), "two thirds must compile"
 
 
 if __name__ == "__main__":
