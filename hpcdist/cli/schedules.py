@@ -237,11 +237,12 @@ def verify_(names: tuple[str, ...], ranks: str, ranks_per_node: int | None) -> N
     if it cannot be verified.
 
     Such a function is called many times with one communicator, on the same array and on others. The lengths are ones
-    that the ranks divide, that they do not, and below their number; up to 33 ranks, they reach 4 MiB. Each number in
-    the code is tried as a length in elements or bytes (up to 64 MiB on 3 ranks) and as a number of calls (up to 1,100).
-    The values are random, tiny, huge, mixed, sparse, zero, equal, cancelling and hardly changing ones. The arrays are
-    NumPy's of float32, and also CuPy's or of float64 if the code has a branch for them. Code that asks for its nodes
-    gets several placements, unless --ranks-per-node fixes one. What the function prints is discarded.
+    that the ranks divide, that they do not, and below their number; up to 33 ranks, they reach 4 MiB. The smallest jobs
+    also get every length up to 100. Each number in the code is tried as a length in elements or bytes (up to 64 MiB on
+    3 ranks) and as a number of calls (up to 1,100). The values are random, tiny, huge, mixed, sparse, zero, equal,
+    cancelling and hardly changing ones. The arrays are NumPy's of float32, and also CuPy's or of float64 if the code
+    has a branch for them. Code that asks for its nodes gets several placements, unless --ranks-per-node fixes one. What
+    the function prints is discarded.
 
     Each sum must be right within float32's rounding of its own terms. With FUNCTION.lossy = True, the terms are near 1,
     and a sum may be off by 0.5. The report also names unreached branches, choices by a clock, communicators that are

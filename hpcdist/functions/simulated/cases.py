@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 LONG_TOTAL = 1 << 21  # elements of all ranks' long buffers; on any rank count, a chunk exceeds usual eager limits
 MOST_TOTAL = 52_000_000  # the same for a length that the code names: 64 MiB on each of 3 ranks
 MEDIUM = 1 << 9, 1 << 12, 1 << 15  # elements, for functions that choose by size
+EVERY_LENGTH = range(1, 101)  # for bounds of chunks that are rounded wrongly only now and then
 BEYOND_16_BITS = 70_001  # elements, for functions that send the indices of sparse values
 LEAST_NAMED = 16  # a smaller number in the code is no length
 
@@ -24,6 +25,7 @@ class Kind(Enum):
     UNDIVIDED = "lengths that the ranks do not divide"
     SHORT = "fewer elements than ranks"
     LONG = "long buffers"
+    OTHER = "some other lengths"
     REPEATED = "repeated calls"
     VALUES = "some values"
     NODES = "several nodes"
@@ -83,7 +85,7 @@ class Case(NamedTuple):
             elif self.values is Values.SPARSE:
                 terms[(abs(terms) < 1.8) | (np.arange(self.size) % 3 == call % 3)[:, None]] = 0
             elif self.values is Values.RARE:
-                terms[:, :-1][abs(terms[:, :-1]) < 1.999] = 0
+                terms[:, :-1][abs(terms[:, :-1]) < (1.999 if call else 2)] = 0
             elif self.values is Values.ONE_SPARSE:
                 terms[-call % self.size, 1:-1] = 0
             elif self.values is Values.ZEROS:

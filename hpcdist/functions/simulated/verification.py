@@ -23,6 +23,7 @@ from hpcdist.util.text_files import printable, printable_lines
 MOST_RANKS = 1024
 MOST_THREADS = 20_000  # the sum of all rank counts
 MOST_MESSAGES = 1_000_000  # of one call on each of the rank counts together
+FEW_RANKS = 8  # up to here, a call is cheap enough to try every short length
 QUICK_RANKS = 33  # up to here, long buffers are tried too
 LONG_SECONDS = 2.0  # between two messages, beyond which long buffers are left out
 NAMED_TOTAL = 1 << 27  # elements, in all the calls on one rank count whose lengths the code names
@@ -98,6 +99,8 @@ class Verification:
             self._try_size(size, size in thorough and size <= QUICK_RANKS)
             if size == max(thorough) and not self._code.unreached():
                 self._code.stop()
+        if not self._faults:
+            self._try_every_length(sorted(thorough)[:3])
         if not self._faults:
             self._try_named_lengths(thorough)
         if not self._faults:
@@ -187,6 +190,11 @@ class Verification:
                 self._try(case._replace(kind=kind or Kind.REPEATED, calls=3))
         for case in short if is_thorough and not self._has_failed(size) else ():
             self._try(case._replace(kind=kind or Kind.REPEATED, calls=2))
+
+    def _try_every_length(self, sizes: Sequence[int]) -> None:
+        for size in sizes:
+            for length in cases.EVERY_LENGTH if size <= FEW_RANKS else ():
+                self._try(Case(self._usual(size), length, Kind.OTHER))
 
     def _try_named_lengths(self, sizes: Sequence[int]) -> None:
         """Try the numbers of the code as lengths, and as a number of calls. The first rank count gets the longest."""

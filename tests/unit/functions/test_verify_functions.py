@@ -450,6 +450,13 @@ def test_the_indices_of_sparse_values_must_fit_their_type():
     )
     assert "hardly any values but zeros" in verify(text, "2")
     assert "verified for" in verify(text.replace("uint16", "int64"), "2", 0)
+    gaps = text.replace("where.astype", "np.diff(where, prepend=0).astype").replace("[index]", "[index.cumsum()]")
+    assert "hardly any values but zeros" in verify(gaps, "2")
+
+
+def test_bounds_that_are_rounded_wrongly_at_few_lengths_are_found():
+    text = function("end = int(7 * (buffer.size / 7))", "comm.Allreduce(MPI.IN_PLACE, buffer[:end])")
+    assert "on 2 ranks, with 61 elements" in verify(text, "2")
 
 
 @pytest.mark.parametrize(
