@@ -13,8 +13,7 @@ ENGINE = "engine"
 PLAIN = "plain"
 LIBRARY = "library"
 WHERE = {ENGINE: "on the engine", PLAIN: "in plain messages"}
-DIFFERENCE = "only the engine runs in C, and sends segments between hosts"
-CAPTION = f"Plain code and the engine are ranked apart: {DIFFERENCE}"
+CAPTION = "Plain code and the engine are no equal rivals: only the engine runs in C, and sends segments between hosts"
 REPEAT = re.compile(r"#\d+\Z")  # ends a name that a training study has twice
 
 

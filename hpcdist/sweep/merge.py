@@ -91,9 +91,11 @@ def merge(
     Measurements with the default segment size count as the same, even if releases chose different sizes. The exit code
     is 1 if any sweep recorded a wrong result.
     """
+    if speedup_files and not baseline:
+        raise ValueError("--speedup needs --baseline")
     for file in speedup_files:
-        if not baseline or file.suffix not in speedups.SUFFIXES:
-            raise ValueError(f"--speedup needs --baseline, and a file with one of {', '.join(speedups.SUFFIXES)}")
+        if file.suffix not in speedups.SUFFIXES:
+            raise ValueError(f"--speedup must end in one of {', '.join(speedups.SUFFIXES)}; got {file}")
     heads, records, owners = collect(sweeps)
     speedups.require_known(baseline, labels, {record.algorithm for record in records})
     for head in heads:
@@ -142,11 +144,11 @@ class Outputs(NamedTuple):
         from hpcdist.sweep import figure, scaling  # in a study, only rank 0 needs Matplotlib
 
         notes = scaling.write(records, heads[-1], self.scaling) if self.scaling else []
-        gpus = gpus_of(head["machine"] for head in heads)
+        machines = [head["machine"] for head in heads]
         shown = records if self.has_all_paths else on_default_route(records)
-        notes += figure.write(shown, self.figure, self.ratios, gpus)
+        notes += figure.write(shown, self.figure, self.ratios, gpus_of(machines))
         if self.baseline:
-            notes += speedups.write(records, self.baseline, self.speedups, gpus)
+            notes += speedups.write(records, self.baseline, self.speedups, machines)
         return notes
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hpcdist.sweep import kinds, report, tune
 from hpcdist.sweep.collectives import COLLECTIVES
@@ -13,6 +13,7 @@ from hpcdist.sweep.record import (
     FIXED,
     Record,
     compared,
+    gpus_of,
     grouped,
     is_paired,
     on_default_route,
@@ -25,6 +26,7 @@ from hpcdist.util.sizes import format_bytes
 from hpcdist.util.text_files import printable
 
 SUFFIXES = ".png", ".svg", ".pdf", ".md", ".tex"
+SHARED_CORES = "Some of the jobs had more ranks than cores."
 LATEX = {
     **{sign: f"\\{sign}" for sign in "#$%&_{}"},
     "\\": r"\textbackslash{}",
@@ -63,7 +65,8 @@ def comparable(records: Sequence[Record], baseline: str) -> list[Record]:
 
 
 def _conditions(row: Record) -> tuple[str, ...]:
-    return COLLECTIVES[row.collective].words, row.dtype, row.op, f"{row.memory} memory", row.timing, row.library
+    calls = "back-to-back calls" if row.timing == "pipelined" else "single calls"
+    return COLLECTIVES[row.collective].words, row.dtype, row.op, f"{row.memory} memory", calls, row.library
 
 
 def _place(row: Record) -> tuple[int, int, int]:
@@ -92,7 +95,7 @@ def tables(rows: Sequence[Record], baseline: str) -> Iterator[Table]:
         if any(cell.endswith("?") for line in body for cell in line):
             caption.append(f"{report.UNPAIRED_KEY}.")
         if len(kinds.by_kind(alike)) > 1:
-            caption.append(f"The two kinds differ: {kinds.DIFFERENCE}.")
+            caption.append(f"{kinds.CAPTION}.")
         yield Table(" ".join(caption), [["ranks", "nodes", "size", *map(labels.__getitem__, rivals)], *body])
 
 
@@ -151,14 +154,17 @@ def as_latex(table: Table) -> list[str]:
     ]
 
 
-def write(records: Sequence[Record], baseline: str, files: Sequence[Path], gpus: Sequence[str]) -> list[str]:
+def write(
+    records: Sequence[Record], baseline: str, files: Sequence[Path], machines: Sequence[Mapping[str, Any]]
+) -> list[str]:
     """Write the speed-ups to `files`, in the formats of their `SUFFIXES`, and return the lines for the screen."""
     rows = comparable(records, baseline)
     if not rows:
         for file in files:  # they may show a function that has failed since
             file.unlink(missing_ok=True)
         return [f"# note: there is no speed-up, which needs correct results of {baseline} and of another algorithm"]
-    found = [*tables(rows, baseline)]
+    remarks = [SHARED_CORES] if any(machine.get("oversubscribed") for machine in machines) else []
+    found = [Table(" ".join([table.caption, *remarks]), table.rows) for table in tables(rows, baseline)]
     writers = {".md": as_markdown, ".tex": as_latex}
     for file in files:
         if as_lines := writers.get(file.suffix):
@@ -168,6 +174,7 @@ def write(records: Sequence[Record], baseline: str, files: Sequence[Path], gpus:
         from hpcdist.sweep.styles import styles_of
         from hpcdist.util import charts
 
-        styles = styles_of(_names(records))
-        charts.save(figure.ratios(rows, gpus, styles, baseline), pictures, bbox_inches="tight")
+        drawn = figure.ratios(rows, gpus_of(machines), styles_of(_names(records)), baseline)
+        drawn.texts[0].set_text("\n".join([drawn.get_suptitle(), *remarks]))
+        charts.save(drawn, pictures, bbox_inches="tight")
     return [line for table in found for line in as_comments(table)]

@@ -85,7 +85,7 @@ class Study:
             return self._run()
 
     def _run(self) -> int:
-        self._echo(f"Scaling study of {as_options(self.shapes)}")
+        self._echo(f"Scaling study on {', '.join(map(str, self.shapes))}")
         code = 0
         left = [*self.shapes]
         with StopRequest() as stop:

@@ -36,8 +36,9 @@ ROWS = [
 def swept(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rows = [row for row in ROWS if row.algorithm != "circulant"]
+    machine = {"ranks": 8, "oversubscribed": True}
     model = {"alpha": 1e-6, "beta": 1e-9, "gamma": 1e-10}
-    write_json(Path("s.json"), Report("2026-01-02T12:00:00+00:00", [], {"ranks": 8}, {}, model, results=rows))
+    write_json(Path("s.json"), Report("2026-01-02T12:00:00+00:00", [], machine, {}, model, results=rows))
 
 
 def merge(*arguments, code=0):
@@ -80,6 +81,7 @@ def test_a_label_stays_text_in_every_output():
     for name in ("out.svg", "busbw.svg"):
         assert r"a|b_$x$ &amp; 5% \input{f} &lt;i&gt;" in Path(name).read_text()
         assert "bine.py" not in Path(name).read_text()
+    assert all(speedups.SHARED_CORES in Path(f"out.{suffix}").read_text() for suffix in ("md", "tex", "svg"))
     assert Path("out.pdf").read_bytes().startswith(b"%PDF")
 
 
