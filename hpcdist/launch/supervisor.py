@@ -24,6 +24,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from types import FrameType
@@ -36,6 +37,7 @@ OBSERVE = "--observe"  # the first argument that selects `observe`
 MAX_WILL_BYTES = 1 << 16  # maximum size of a will in bytes, equal to the pipe's capacity
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
+_SKIPS_FINALIZE = threading.Event()
 
 
 def is_supervised() -> bool:
@@ -46,13 +48,13 @@ def is_supervised() -> bool:
 def _finalize() -> None:
     """Have MPI_Finalize called as the interpreter's last action, as mpi4py would."""
     mpi = sys.modules.get("mpi4py.MPI")
-    if mpi and mpi.Is_initialized() and not mpi.Is_finalized():
+    if mpi and mpi.Is_initialized() and not mpi.Is_finalized() and not _SKIPS_FINALIZE.is_set():
         ctypes.pythonapi.Py_AtExit(ctypes.CDLL(mpi.__file__).MPI_Finalize)
 
 
 def skip_finalize() -> None:
     """Let this rank exit without MPI_Finalize, and with the program's own exit code."""
-    atexit.unregister(_finalize)
+    _SKIPS_FINALIZE.set()  # from Python 3.14 on, one exit handler cannot unregister another
 
 
 def leave(will: bytes, addresses: Sequence[tuple[str, int]]) -> None:
