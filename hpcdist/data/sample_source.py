@@ -60,6 +60,7 @@ class SampleSource(ABC):
         classes: Number of classes. Unless a file states it, it is 0 until the samples have been validated.
         notes: Messages for the user about the data.
         objections: Why the test scores would be misleading. They refuse a new run.
+        is_test_learned: Whether most test samples are training samples, so that their scores are no test scores.
         skipped: Why `read` has left out a sample, by its split and index. A file has no such samples.
         block: Adjacent training samples that the run takes into a window together; 1 for a full shuffle.
         window: Number of such blocks whose samples are shuffled together.
@@ -79,6 +80,7 @@ class SampleSource(ABC):
     classes: int
     notes: list[str]
     objections: tuple[str, ...] = ()
+    is_test_learned = False
     skipped: dict[tuple[str, int], str]
     block = 1
     window = 1

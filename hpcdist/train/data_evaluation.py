@@ -20,6 +20,7 @@ from hpcdist.data.header import DATASETS, ORIGIN, STANDARDISED
 from hpcdist.data.labels import REGRESSION
 from hpcdist.data.matching import (
     ENCODING,
+    has_stand_in_test_set,
     scale_warnings,
 )
 from hpcdist.data.sample_source import DataError, SampleSource
@@ -83,9 +84,11 @@ def open_for_evaluation(
         notes = data.description.import_notes
     elif is_imported:
         notes += [note for note in data.description.import_notes if note.startswith(("warning", "skipped"))]
-    if data.digest != metadata["data"]["digest"]:
-        with closed_on_error(data):
+    with closed_on_error(data):
+        if data.digest != metadata["data"]["digest"]:
             notes = notes + on_root(comm, lambda: _other_data_warnings(data, config, metadata))
+        elif not is_imported:
+            data.is_test_learned = on_root(comm, lambda: has_stand_in_test_set(data))
     return data, [printable(as_note(note)) for note in notes]
 
 

@@ -226,11 +226,12 @@ class Reporter:
         elif self.is_finished and not (self._scores or self._is_interrupted):
             self._evaluate()
         if self._is_interrupted or not self.is_finished:
-            stopped = Outcome(False, self._step)
+            stopped = Outcome(False, self._step, is_test_learned=state.data.is_test_learned)
             on_all(state.comm, lambda: results.stop(asdict(stopped)) if results else None)
             return stopped
         test = self._scores["test"]
-        outcome = Outcome(True, self._step, *test, rmse_of(state.data, state.model, test.loss))
+        rmse = rmse_of(state.data, state.model, test.loss)
+        outcome = Outcome(True, self._step, *test, rmse, state.data.is_test_learned)
         notes, entries = state.summarize()
         warnings = on_root(state.comm, lambda: [*outcome_warnings(state.config, state.data, test.loss, test.accuracy)])
         if results:

@@ -145,6 +145,16 @@ def test_a_validation_set_that_is_part_of_the_training_set_is_refused():
     assert "most of the validation samples are also training samples" in hpcdist(f"{TRAIN} d.npz", code=1)
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+def test_training_samples_that_stand_in_for_a_test_set_give_no_test_score(sign):
+    with h5py.File("own.h5", "w") as file:
+        file.update({"train/x": X, "train/y": Y, "test/x": sign * X[:50], "test/y": Y[:50]})
+    trainings = f"{TRAIN} own.h5", f"{TRAIN} own.h5 --epochs 2 --resume auto"
+    for command in (*trainings, "evaluate run", "evaluate run --data own.h5"):
+        assert ("NO TEST SCORE" in hpcdist(command)) == (sign == 1)
+        assert summary()["is_test_learned"] == (sign == 1)
+
+
 def test_a_supplied_test_set_may_have_duplicates():
     np.savez("some", x_train=X[:120], y_train=Y[:120], x_test=X[80:], y_test=Y[80:])
     x = np.random.default_rng(0).integers(2, size=(600, 8))
