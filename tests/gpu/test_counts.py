@@ -3,6 +3,7 @@
 import gc
 import os
 import weakref
+from functools import partial
 
 import cuda_emulation
 import gpus
@@ -34,6 +35,14 @@ def no_garbage():
 
 def ones(count=COUNT):
     return cupy.ones(count, np.float32)
+
+
+def launches_and_copies(call, *arguments, **options):
+    """Return the cost of a call that has been made before."""
+    call(*arguments, **options)
+    with counting() as counted:
+        call(*arguments, **options)
+    return counted["launches"], counted["copies"]
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "halving_doubling", "binary_blocks"])
@@ -94,12 +103,7 @@ def test_a_new_count_needs_no_exchange_of_arguments_and_no_ipc_mapping(comm, mem
 
 @pytest.mark.parametrize("dtype", ["float32", "complex128"])
 def test_a_list_or_dict_costs_two_launches_and_two_copies_more_than_one_array(comm, memory, dtype):
-    def cost(buffer, **out):
-        hpcdist.allreduce(comm, buffer, **out)
-        with counting() as counted:
-            hpcdist.allreduce(comm, buffer, **out)
-        return counted["launches"], counted["copies"]
-
+    cost = partial(launches_and_copies, hpcdist.allreduce, comm)
     values = np.arange(1200).astype(dtype)
     launches, copies = cost(gpus.put(values))
     for number in (3, 60):
@@ -121,6 +125,24 @@ def test_only_the_strided_and_tied_arrays_of_a_list_are_copied_singly(comm, memo
 
     cost(2)
     assert cost(3) == cost(60)
+
+
+def test_a_strided_array_costs_two_launches_more_than_a_contiguous_one(comm, memory):
+    launches, copies = launches_and_copies(hpcdist.allreduce, comm, ones(1200))
+    values = np.arange(1200, dtype=np.float32).reshape(30, 40)
+    strided = gpus.put(values).T
+    assert launches_and_copies(hpcdist.allreduce, comm, strided) == (launches + 2, copies)
+    assert np.array_equal(strided.get(), SIZE**2 * values.T)
+
+
+def test_unequal_counts_cost_no_more_than_equal_ones(comm, memory):
+    equal = launches_and_copies(hpcdist.alltoall, comm, ones(150 * SIZE), ones(150 * SIZE))
+    table = 100 + np.arange(SIZE * SIZE).reshape(SIZE, SIZE)
+    counts, out_counts = table[RANK].tolist(), table[:, RANK].tolist()
+    array, out = RANK * ones(sum(counts)), ones(sum(out_counts))
+    unequal = launches_and_copies(hpcdist.alltoall, comm, array, out, counts=counts, out_counts=out_counts)
+    assert unequal == equal
+    assert np.array_equal(out.get(), np.repeat(range(SIZE), out_counts))
 
 
 def test_events_are_reused(comm, memory):
