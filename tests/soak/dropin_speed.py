@@ -10,13 +10,14 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
-from time import perf_counter
 
 import click
 
+from hpcdist.sweep.timing import whole_jobs
 from hpcdist.tools.bench.harness.checkout import code_version
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process, ProcessError, output_tail
 from hpcdist.tools.bench.harness.report import table
@@ -51,7 +52,6 @@ Every run prints a checksum of its result. The programs are in `tests/soak/dropi
 class Run:
     """One finished job."""
 
-    seconds: float
     checksum: float
     output: str
 
@@ -61,15 +61,13 @@ def run(program: str, launcher: Sequence[str]) -> Run:
     script = Path(__file__).with_name("dropin_programs") / f"{program}.py"
     command = [*HPCDIST, "run", "-n", str(RANKS), "--", sys.executable, *launcher, str(script)]
     job = Process(command, {"HPCDIST_DROPIN": "0", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"})
-    began = perf_counter()
     try:
         output = job.output(seconds=TIMEOUT, stderr=subprocess.STDOUT)
     except ProcessError as error:
         raise click.ClickException(f"{program}: {error}") from None
-    seconds = perf_counter() - began
     if not (checksum := re.search(r"checksum (\S+)", output)):
         raise click.ClickException(f"{program} printed no checksum: {output_tail(output)}")
-    return Run(seconds, float(checksum[1]), output)
+    return Run(float(checksum[1]), output)
 
 
 def measure(program: str, pairs: int) -> list[str]:
@@ -80,18 +78,16 @@ def measure(program: str, pairs: int) -> list[str]:
         raise click.ClickException(f"{program} printed no report: {output_tail(reported.output)}")
     served = sum(map(int, re.findall(r"^\w+ +hpcdist +(\d+) ", reported.output, re.MULTILINE)))
 
-    runs: dict[Sequence[str], list[Run]] = {PLAIN: [], DROPIN: []}
-    for pair in range(pairs):
-        for launcher in (DROPIN, PLAIN) if pair % 2 else (PLAIN, DROPIN):
-            runs[launcher].append(run(program, launcher))
-    checksums = {each.checksum for each in (reported, *runs[PLAIN], *runs[DROPIN])}
+    runs = whole_jobs({"plain": partial(run, program, PLAIN), "drop-in": partial(run, program, DROPIN)}, pairs)
+    checksums = {reported.checksum} | {job.checksum for jobs in runs.values() for _, job in jobs}
     if not all(math.isclose(checksum, reported.checksum, rel_tol=TOLERANCE) for checksum in checksums):
         raise click.ClickException(f"the checksums of {program} differ: {sorted(checksums)}")
 
-    ratios = [dropin.seconds / plain.seconds for plain, dropin in zip(runs[PLAIN], runs[DROPIN], strict=True)]
+    times = {side: [seconds for seconds, _ in jobs] for side, jobs in runs.items()}
+    ratios = [dropin / plain for plain, dropin in zip(*times.values(), strict=True)]
     return [
         PROGRAMS[program],
-        *(f"{median(each.seconds for each in runs[launcher]):.2f} s" for launcher in (PLAIN, DROPIN)),
+        *(f"{median(seconds):.2f} s" for seconds in times.values()),
         f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
         *shares.groups(),
         f"{served:,}",

@@ -3,12 +3,11 @@
 import csv
 import json
 import os
-import random
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
+from functools import partial
 from pathlib import Path
 
 from support.pages import ROOT, programs
@@ -74,6 +73,7 @@ def time_steps():
     from mpi4py import MPI
 
     from hpcdist import DistributedOptimizer
+    from hpcdist.sweep.timing import paired
 
     comm = MPI.COMM_WORLD
     os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[comm.rank]])
@@ -84,19 +84,17 @@ def time_steps():
         name: DistributedOptimizer(comm, [gradient.copy() for _ in range(LAYERS)], "sgd", 0.1, algorithm=name)
         for name in names
     }
-    seconds = {name: [] for name in names}
-    for number in range(1 + ROUNDS):
-        for name in random.Random(number).sample(names, len(names)):
-            comm.Barrier()
-            began = time.perf_counter()
-            for layer in reversed(range(LAYERS)):
-                for _ in range(64):  # about as long as a layer of the sleeping model
-                    matrix @ matrix
-                optimizers[name].ready(str(layer), gradient)
-            optimizers[name].step()
-            seconds[name].append(comm.allreduce(time.perf_counter() - began, MPI.MAX))
+
+    def step(optimizer):
+        for layer in reversed(range(LAYERS)):
+            for _ in range(64):  # about as long as a layer of the sleeping model
+                matrix @ matrix
+            optimizer.ready(str(layer), gradient)
+        optimizer.step()
+
+    seconds = paired(comm, {name: partial(step, each) for name, each in optimizers.items()}, 1 + ROUNDS, fill=0)
     if comm.rank == 0:
-        Path("seconds.json").write_text(json.dumps({name: steps[1:] for name, steps in seconds.items()}))
+        Path("seconds.json").write_text(json.dumps({name: steps[1:].tolist() for name, steps in seconds.items()}))
 
 
 def main(out):

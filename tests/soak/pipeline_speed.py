@@ -6,7 +6,6 @@ With both sides as arguments, their steps alternate and the times are compared. 
 import os
 import resource
 import sys
-import time
 
 import numpy as np
 import torch
@@ -68,32 +67,34 @@ def with_hpcdist(module):
     return lambda: pipeline(feed, loss)
 
 
-def timed_step(side):
+def step_of(side):
     module = Half()
     passes = {"hpcdist": with_hpcdist, "torch": with_torch}[side](module)
     optimizer = torch.optim.AdamW(module.parameters())
 
     def step():
-        began = time.perf_counter()
         passes()
         optimizer.step()
         optimizer.zero_grad()
-        return time.perf_counter() - began
 
     return step
 
 
 def main(sides):
-    steps = [timed_step(side) for side in sides]
-    for step in steps * 2:
+    steps = {side: step_of(side) for side in sides}
+    for step in [*steps.values()] * 2:
         step()
     if len(sides) == 1:
         print(f"{sides[0]}, rank {RANK}: peak memory {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10} MiB")
         return
-    seconds = np.array([[step() for step in steps] for _ in range(PAIRS)])
-    if RANK == 0:  # it begins and ends each step
-        low, median, high = np.percentile(seconds[:, 0] / seconds[:, 1], (25, 50, 75))
-        print(f"{' / '.join(sides)}: {median:.2f} (quartiles {low:.2f}-{high:.2f}) of {np.median(seconds[:, 1]):.2f} s")
+    from mpi4py import MPI  # only here, so that it does not count as PyTorch's memory
+
+    from hpcdist.sweep.timing import paired
+
+    first, second = paired(MPI.COMM_WORLD, steps, PAIRS, fill=0).values()
+    if RANK == 0:
+        low, median, high = np.percentile(first / second, (25, 50, 75))
+        print(f"{' / '.join(sides)}: {median:.2f} (quartiles {low:.2f}-{high:.2f}) of {np.median(second):.2f} s")
 
 
 if __name__ == "__main__":
