@@ -22,6 +22,8 @@ def add(comm, x):
     comm.Sendrecv(x, 1 - comm.rank, recvbuf=other)
     x += other
 """
+# The arrays fill whole blocks of the driver. If a new allocation only shares its block with a freed one, UCX 1.22
+# closes all of its mappings to open it, and crashes if a copy is still using one of them.
 PROGRAM = """
 import json, os
 import cupy
@@ -43,7 +45,7 @@ def accept_function(_):
     hpcdist.DistributedOptimizer(comm, {"w": cupy.zeros(8, "f")}, "sgd", 1.0, algorithm="explicit:mine.py:add").close()
 
 def is_right(reduce, value):
-    x = cupy.full(1 << 18, value, "f")
+    x = cupy.full(1 << 20, value, "f")
     reduce(x)
     sums = set(x.get().tolist())
     del x
