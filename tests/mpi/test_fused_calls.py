@@ -78,6 +78,25 @@ def test_the_form_says_which_arrays_are_tied():
         assert (arrays["x"][0], arrays["y"][0]) == (COMM.size, 2 * COMM.size)
 
 
+@pytest.mark.mpi(min_size=2)
+def test_ranks_that_tie_other_keys_are_refused():
+    x, y = np.ones(2), np.full(2, 10.0)
+    for last in (y, np.ones(2)):
+        with pytest.raises(hpcdist.ArgumentError, match="'c' is the same array as 'a'"):
+            hpcdist.allreduce(COMM, {"a": x, "b": y, "c": last if IS_LAST else x})
+    assert (x[0], y[0]) == (1, 10)
+
+
+def test_outputs_may_share_memory_only_if_their_inputs_do():
+    x, y, out = np.ones(2), np.full(2, 10.0), np.zeros(2)
+    for again in (out, out[:]):
+        with pytest.raises(hpcdist.ArgumentError, match=r"out\[0\] and out\[1\] share memory"):
+            hpcdist.allreduce(COMM, [x, y], out=[out, again if IS_LAST else np.zeros(2)])
+    assert not out.any()
+    hpcdist.allreduce(COMM, [x, x], out=[out, out])
+    assert (out == COMM.size).all()
+
+
 def test_more_forms_than_are_kept_stay_right():
     for count in [*range(MAX_FORMS + 2)] * 2:
         assert hpcdist.allreduce(COMM, [np.ones(count), np.ones(1)])[0].sum() == count * COMM.size

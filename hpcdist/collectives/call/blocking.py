@@ -157,6 +157,7 @@ class _UnequalCounts:
         return source, self._pack(0, *accumulate(received)), max(self._largest), 0
 
 
+TIED = "tied"
 NOT_ALL_FUSED = "the buffer is a list or dict of arrays, but not on all ranks"
 
 
@@ -557,7 +558,8 @@ class BlockingCalls:
         """After a failed check of lists or dicts of arrays, raise `ArgumentError` on all ranks. Collective.
 
         Args:
-            layout: The key, dtype and shape of each array. A scalar has the dtype None.
+            layout: The key, dtype and shape of each array. A scalar has the dtype None. An array that occurs again
+                has the dtype `TIED`, and its first key in place of the shape.
             problem: Why this rank's arrays are invalid, if they are.
         """
         # A rank that passes a single array is in `_agree`, and raises only if some rank reports a problem.
@@ -656,8 +658,11 @@ def _first_difference(layouts: Sequence[list[tuple[Any, ...]]]) -> str:
     for array in arrays:
         if array is None:
             texts.append("no more")
+            continue
+        key, dtype, shape = array
+        if dtype == TIED:
+            texts.append(f"{key!r} is the same array as {shape!r}")
         else:
-            key, dtype, shape = array
             texts.append(f"{key!r} is {np.dtype(dtype)}{list(shape)}" if dtype else f"{key!r} is a scalar")
     return format_rank_messages(texts)
 

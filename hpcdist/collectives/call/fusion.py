@@ -15,14 +15,14 @@ import numpy as np
 
 from hpcdist.collectives.agree.arguments import COLLECTIONS, SCALARS, Arguments, InvalidCallError, check_array
 from hpcdist.collectives.agree.signature import operator_name, problem_of_options, signature_of
-from hpcdist.collectives.call.blocking import BlockingCalls
+from hpcdist.collectives.call.blocking import TIED, BlockingCalls
 from hpcdist.collectives.call.numbers import reduce_number
 from hpcdist.collectives.run.host.arguments import DONE, RunArguments
 from hpcdist.collectives.run.host.programs import identity_of
 from hpcdist.device import accelerator_of
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
-from hpcdist.device.overlaps import overlapping_groups
+from hpcdist.device.overlaps import overlapping_groups, tied_pairs
 from hpcdist.kernels.bucket import copy_tensors
 from hpcdist.kernels.device import CUDA
 from hpcdist.kernels.extension import ENGINE, load
@@ -39,7 +39,7 @@ Pack = tuple[tuple[Any, ...], Callable[[], Any]]  # the keys of the arrays of on
 class FusedCalls(NamedTuple):
     """The calls that reduce a collection."""
 
-    layout: list[tuple[Any, ...]]  # the key, dtype and shape of each member
+    layout: list[tuple[Any, ...]]  # see `BlockingCalls.refuse_layout`
     check: RunArguments  # compares the ranks' layouts
     numbers: list[Any]  # the keys of the scalars
     large: list[Pack]  # the unpacked arrays and the full packs
@@ -62,13 +62,14 @@ def allreduce_fused(calls: BlockingCalls, buffer: Any, out: Any, op: Any, algori
         del sources[key]
     with on_torch_stream(gpu_of_tensors(*sources.values())):
         try:
-            sources, targets = _members(sources, out)
+            sources, targets, twins = _members(sources, out)
             _check_operator(calls, op, sources)
         except InvalidCallError as error:
             calls.same_call()
             calls.refuse_layout([], str(error))
         layout = [(key, source.dtype.str, source.shape) for key, source in sources.items()]
         layout += [(key, None, ()) for key in numbers]
+        layout += [(key, TIED, first) for key, first in twins.items()]
         copy = _ENGINE.copy_members if all(form) else partial(_copy_members, calls)
         packing = FusedCalls(layout, RunArguments(key=identity_of(layout)), numbers, *_packs(sources), copy)
         if all(form):
@@ -157,23 +158,43 @@ def _by_key(collection: Any) -> dict[Any, Any]:
     return dict(enumerate(collection))
 
 
-def _members(arrays: dict[Any, Any], out: Any) -> tuple[dict[Any, Any], dict[Any, Any]]:
-    """Return the validated inputs and outputs by key. One that occurs twice, like a tied weight, is reduced once."""
+def _members(arrays: dict[Any, Any], out: Any) -> tuple[dict[Any, Any], dict[Any, Any], dict[Any, Any]]:
+    """Return the validated inputs and outputs by key, and the first key of each array that occurs again.
+
+    Such an array, like a tied weight, is reduced once.
+    """
     results = arrays
     if out is not None:
         results = _by_key(out) if isinstance(out, COLLECTIONS) else {}
         if results.keys() != arrays.keys():
             raise InvalidCallError("out must have the same keys, or the same length, as buffer")
-    sources, targets, seen = {}, {}, set()
+    sources, targets, twins = {}, {}, {}
+    first_keys: dict[int, Any] = {}
     for key, array in arrays.items():
         source = _checked(f"buffer[{key!r}]", array, written=out is None)
         target = source if out is None else _checked(f"out[{key!r}]", results[key], written=True)
         if (type(target), target.dtype, target.shape) != (type(source), source.dtype, source.shape):
             raise InvalidCallError(f"out[{key!r}] must have the shape, dtype and kind of memory of buffer[{key!r}]")
-        if id(results[key]) not in seen:
-            seen.add(id(results[key]))
-            sources[key], targets[key] = source, target
-    return sources, targets
+        sources[key], targets[key] = source, target
+        if id(results[key]) in first_keys:
+            twins[key] = first_keys[id(results[key])]
+        first_keys.setdefault(id(results[key]), key)
+    if out is not None:
+        _check_tied_outputs(sources, targets)
+    for key in twins:
+        del sources[key], targets[key]
+    return sources, targets, twins
+
+
+def _check_tied_outputs(sources: dict[Any, Any], targets: dict[Any, Any]) -> None:
+    """Refuse two outputs that share memory unless their inputs do, because one result would replace the other."""
+
+    def ties(arrays: dict[Any, Any]) -> set[tuple[str, ...]]:
+        return {(*sorted(pair),) for pair in tied_pairs({repr(key): array for key, array in arrays.items()})}
+
+    if (of_outputs := ties(targets)) and (clashes := of_outputs - ties(sources)):
+        one, other = min(clashes)
+        raise InvalidCallError(f"out[{one}] and out[{other}] share memory, but their inputs do not; give each its own")
 
 
 def _checked(name: str, array: Any, written: bool) -> Any:
