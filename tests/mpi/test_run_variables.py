@@ -1,5 +1,6 @@
 """Which variables `hpcdist.Run` names as unsaved, and how it numbers epochs."""
 
+import pickle
 import re
 import time
 import weakref
@@ -216,6 +217,21 @@ def test_a_resume_refuses_the_arrays_of_an_unseeded_split(shared, caplog, seed, 
             finished(train, shared)
     finished(train, shared, harmless=["listed", "order"])
     assert named(caplog, "without a seed") == (["shown"] if seed is None else [])
+
+
+@pytest.mark.parametrize("received", [COMM.bcast, lambda array: pickle.loads(pickle.dumps(array, 4))])
+def test_a_resume_checks_the_arrays_that_were_unpickled(shared, received):
+    def train(folder, tick):
+        order = received(np.random.default_rng().permutation(200))
+        weights = np.zeros(3)
+        run = Run(folder, weights=weights, may_differ=["weights"])
+        for i, _ in run.enumerate(range(4)):
+            weights += order[i]
+            tick(run)
+
+    stopped(train, shared, 2, COMM)
+    with pytest.raises(hpcdist.ArgumentError, match="without a seed: order"):
+        finished(train, shared)
 
 
 def test_a_signal_in_the_last_step_of_a_stage_stops_the_next(shared):

@@ -16,7 +16,7 @@ _owned_by_torch: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def sample_of(array: Any) -> bytes | None:
-    """Return some elements of an array whose memory NumPy or CuPy owns, or None for any other."""
+    """Return some elements of an array whose memory NumPy, CuPy or Python owns, or None for any other."""
     if isinstance(array, np.ndarray):
         is_readable = _is_owned(array) and not array.dtype.hasobject and array.itemsize <= NBYTES
         return np.asarray(array).flat[:: _stride(array)].tobytes() if is_readable else None
@@ -54,4 +54,7 @@ def _is_owned(array: np.ndarray) -> bool:
     owner = array
     while isinstance(owner.base, np.ndarray):
         owner = owner.base
-    return bool(owner.flags.owndata and np.may_share_memory(array, owner))  # `resize` may have moved the owner
+    exporter = owner.base.obj if isinstance(owner.base, memoryview) else owner.base
+    is_unpickled = type(exporter) in (bytes, bytearray)  # as the result of `comm.bcast` is
+    # `resize` may have moved the owner.
+    return bool((owner.flags.owndata or is_unpickled) and np.may_share_memory(array, owner))
