@@ -18,6 +18,7 @@ from operator import call, getitem, is_
 from typing import Any, NamedTuple
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
 from hpcdist.checkpoint.finite import require_finite
 from hpcdist.device import accelerator_of
@@ -93,6 +94,8 @@ class BoundParameters:
         self._copies = [Originals(references, weights) for references in generations]
         self._shared: dict[str, SharedLayer] = {}
         self._conflict = ""
+        self._has_own_originals = True  # whether no other optimizer writes to them
+        self._noted: list[tuple[str, Reference, int]] = []  # the layer and the digest of each original
         for other in [*_OPEN]:
             self._share_with(other)
         self.put_views()
@@ -150,6 +153,26 @@ class BoundParameters:
         self.put_views()
         return self._conflict
 
+    def note_originals(self) -> None:
+        """Remember the values of the originals until the next `publish`, for `problem_if_written`."""
+        self._noted = [
+            (name, reference, _digest(original))
+            for name, view in self.views.items()
+            for reference in _ORIGINALS.get(id(view), ())
+            if (original := reference()) is not None
+        ]
+
+    def problem_if_written(self) -> str:
+        """Return a problem if the program has written to an original since `note_originals`, and not to its layer."""
+        for name, reference, digest in self._noted if self._has_own_originals else ():
+            original = reference()
+            if original is not None and _digest(original) != digest and _differs(original, self.views[name]):
+                return (
+                    f"the program has written to the array that it first gave as {name!r}, which is only a copy of the "
+                    f"weights. Write through the dict or list instead, as in `parameters[{name!r}][...] = values`"
+                )
+        return ""
+
     def problem_if_dropped(self) -> str:
         """Return a problem if the program has let go of its container since the last call, as `w = clip(w)` does."""
         was_kept = self._was_kept
@@ -167,6 +190,7 @@ class BoundParameters:
     def publish(self) -> None:
         """Bring all that the program reads up to date with `weights.master`."""
         self._weights.refresh_all()
+        self._noted.clear()
         if self._copies:
             self._copies = [originals for originals in self._copies if originals.update()]
         if self._stand_ins:
@@ -275,6 +299,7 @@ class BoundParameters:
         for name, array in self._aliases():
             if address_of(array) not in other_by_address:
                 continue
+            self._has_own_originals = other._has_own_originals = False
             other_name, other_array = other_by_address[address_of(array)]
             if (array.shape, array.strides) == (other_array.shape, other_array.strides):
                 common[name] = other_name
@@ -388,6 +413,10 @@ def _differs(original: Array, view: Array) -> bool:
         return False
     values = view.astype(original.dtype, copy=False)
     return not ((original == values) | (np.isnan(original) & np.isnan(values))).all()
+
+
+def _digest(array: Array) -> int:
+    return xxh3_64_intdigest(on_host(array).ravel("K").view(np.uint8).data)
 
 
 def _constant(array: Array) -> Reference:

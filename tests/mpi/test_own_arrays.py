@@ -41,6 +41,33 @@ def sgd(weights, **settings):
     return DistributedOptimizer(COMM, weights, "sgd", 1.0, **settings)
 
 
+@pytest.mark.parametrize("steps", [0, 2, 8])
+def test_a_write_to_an_original_is_refused_on_all_ranks(steps):
+    original = np.zeros(2)
+    weights = {"w": original}
+    with sgd(weights) as optimizer:
+        for _ in range(steps):
+            weights["w"] += 3
+            optimizer.step({"w": ONES})
+        if COMM.rank == COMM.size - 1:
+            original[0] = -5
+        with pytest.raises(ArgumentError, match="written to the array that it first gave as 'w'"):
+            optimizer.step({"w": ONES})
+        assert (weights["w"] == 2 * steps).all()
+
+
+def test_an_original_may_be_written_together_with_its_layer():
+    original = np.zeros(2)
+    weights = {"w": original}
+    with sgd(weights) as optimizer:
+        original[:] = weights["w"][:] = 5
+        optimizer.step({"w": ONES})
+        original *= 2
+        weights["w"] = original
+        optimizer.step({"w": ONES})
+    assert (original == 7).all()
+
+
 def test_nested_containers_foreign_arrays_and_numbers_are_trained():
     weights = [Dense(Foreign(np.zeros(2)), 0.0), (), {"frozen": [np.zeros(2, np.float32)], "absent": None}]
     with sgd(weights) as optimizer:
@@ -209,7 +236,8 @@ def lines_of_a_step(layers, name, dtype, **settings):
         return trace
 
     with DistributedOptimizer(MPI.COMM_SELF, [*map(dict, originals)], name, 0.1, clip=0.1, **settings) as optimizer:
-        optimizer.step(gradients)
+        for _ in range(5):  # the originals are compared at powers of two
+            optimizer.step(gradients)
         gc.collect()  # a finalizer would count
         with collector_paused():
             earlier_trace = sys.gettrace()  # that of `make coverage`
