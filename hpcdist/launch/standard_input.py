@@ -15,6 +15,8 @@ import stat
 import termios
 from collections.abc import Sequence
 
+import click
+
 from hpcdist.launch.torch_variables import shell
 from hpcdist.util.launcher_variables import RANK_IN_SHELL
 
@@ -89,7 +91,16 @@ def _events() -> int:
 
 
 def reading_on_rank_0(command: Sequence[str]) -> list[str]:
-    """Return `command` wrapped so that rank 0 reads this process's standard input while this process lives."""
+    """Return `command` wrapped so that rank 0 reads this process's standard input while this process lives.
+
+    Raises:
+        click.UsageError: If the command begins with options for mpirun.
+    """
+    if command[0].startswith("-"):
+        raise click.UsageError(
+            f"the standard input cannot be passed to a command that begins with mpirun's option {command[0]}; set that "
+            "through the environment, let the program open a file, or give --no-stdin"
+        )
     kept = os.dup(0)
     os.set_inheritable(kept, True)
     return [*shell(), "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]
