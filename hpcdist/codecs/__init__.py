@@ -1,7 +1,8 @@
 """Compression codecs for float32 messages, and their lookup by name.
 
 A codec is applied at every hop of a schedule: a rank decodes what it receives, reduces it and encodes the partial sum
-again. See `hpcdist.transport.coded`.
+again. See `hpcdist.transport.coded`. On a GPU, a codec gives the host's bits, except for the random numbers of qsgd and
+terngrad, and for ties in topk.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ MODEL_GROUPS = ("parameters", "buffers")
 # How to use each entry, in the order in which a prediction needs them.
 ADVICE = {
     "columns": "the names of the features, in the order in which the model takes them",
-    "encoding": "how the columns of the table become features; see the manual's page on data sets",
+    "encoding": "how the columns of the table become features; see docs/formats.md#the-stored-encoding",
     "standardised": "the features were standardised by hpcdist data import --standardise; do the same first",
     INPUT_SCALING: "the model needs scaled features; give it (x - offset) * factor",
     TARGET_SCALING: "the model predicts scaled targets; the prediction is output / factor + offset",

@@ -95,7 +95,9 @@ def plan(
             names work too.
         segment_nbytes: Pipelining segment size in bytes, applied to inter-node messages if there are several nodes.
             0 sends whole messages. None uses the selection table or the default, which is 4 MiB in host memory. Over
-            Open MPI's TCP, it is the eager limit for small buffers, and for all on links below 10 Gbit/s.
+            Open MPI's TCP, it is the eager limit for small buffers, and for all on links below 10 Gbit/s. Between
+            nodes on RDMA or the path "aware", a reduction sends about half a chunk: 64 to 512 KiB from the host, and at
+            least 1 MiB from a GPU.
         topology: Node number of each rank. Detected through MPI if None.
         selection: Selection table for algorithm="auto", or its path. If None, HPCDIST_SELECTION names the table; if
             that is unset, the cost model chooses.

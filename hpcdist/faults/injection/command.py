@@ -79,7 +79,12 @@ def faults() -> None:
     type=Parsed("RANK:FACTOR", _slow),
     help="Make a rank take FACTOR times as long for each step of the all-reduce, and report the effect.",
 )
-@click.option("--timeout", type=click.FloatRange(1), default=60.0, help="Time limit for the job, in seconds.")
+@click.option(
+    "--timeout",
+    type=click.FloatRange(1),
+    default=60.0,
+    help="Time limit for the job, in seconds. With a COMMAND, it counts from the last fault.",
+)
 @click.option(
     "--json",
     "out",
