@@ -43,9 +43,10 @@ SAMPLED_FILES = (
     *paths("unit/", "collectives/test_table_levels"),
     *paths("jobs/test_", "faults first_steps guard job_outcomes progress_jobs restarts shared_memory_jobs"),
     *paths("jobs/test_", "child_processes no_hang old_packages readers_of_a_live_run recorded_jobs strict_sends"),
-    *paths("jobs/test_", "training_imports"),
+    *paths("jobs/test_", "failing_training hanging_function training_imports working_directory"),
     *paths("mpi/test_", "life_cycle racks selection_tables"),
     *paths("pytorch/jobs/test_", "backend_strict_sends generated_runs launching scientific_models without_mpi"),
+    *paths("pytorch/jobs/test_", "stopped_loops"),
     *paths("hosts/slurm/test_", "gpu_scripts jobscripts place slurm slurm_pages spare_gpu_host"),
 )
 

@@ -66,6 +66,7 @@ CORRECT = STYLES | {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("style", CORRECT)
 def test_a_correct_function_is_verified(style):
     output = verify(CORRECT[style], "1,3,4", 0)
