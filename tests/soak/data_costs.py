@@ -116,7 +116,9 @@ def loader_seconds(path):
                 return file["train/x"][index], file["train/y"][index]
 
     times = []
-    for x, _ in torch.utils.data.DataLoader(Images(), BATCH, shuffle=True, num_workers=2):
+    for x, _ in torch.utils.data.DataLoader(
+        Images(), BATCH, shuffle=True, num_workers=2, multiprocessing_context="fork"
+    ):
         x.numpy()[:, :, ::8].max()
         times.append(time.process_time())
     return np.median(np.diff(times))
