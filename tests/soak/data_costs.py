@@ -33,17 +33,19 @@ MODEL = f"""{COUNTERS}
 class Model:
     def __init__(self):
         self.parameters = {{"w": np.zeros(4)}}
-        self.read, self.times = counter("io", "rchar:"), []
+        self.before = self.after = counter("io", "rchar:")
+        self.times = []
         atexit.register(self.report)
 
     def loss_and_gradients(self, weights, x, y):
         x[:, :, ::8].max()  # touches every page
         self.times.append(time.process_time())
+        self.after = counter("io", "rchar:")  # later, Matplotlib reads its fonts again and again
         return 1.0, {{"w": np.zeros(4)}}
 
     def report(self):
         seconds = np.median(np.diff(self.times or [0, 0]))
-        np.save(f"used-{{os.getpid()}}", [counter("io", "rchar:") - self.read, seconds])
+        np.save(f"used-{{os.getpid()}}", [self.after - self.before, seconds])
 """
 IMPORT = f"""{COUNTERS}
 import runpy
@@ -52,9 +54,9 @@ runpy.run_module("hpcdist", run_name="__main__")
 """
 METHOD = (
     "`make bench-data`. The samples are 8-bit images of 3 x 224 x 224. Bytes are those of the processes' read calls, "
-    "from the creation of the model to the exit; for the import, they include Python's modules and the check of the "
-    f"new file. The last row is the median CPU time of the rank for a batch of {BATCH} from 2 workers, with a whole "
-    f"step of `hpcdist train` on one side and a bare loop on the other. The two alternate in {ROUNDS} rounds."
+    "from the creation of the model to its last step; for the import, they include Python's modules and the check of "
+    f"the new file. The last row is the median CPU time of the rank for a batch of {BATCH} from 2 workers, with a "
+    f"whole step of `hpcdist train` on one side and a bare loop on the other. The two alternate in {ROUNDS} rounds."
 )
 
 
