@@ -87,13 +87,12 @@ def test_ranks_that_tie_other_keys_are_refused():
     assert (x[0], y[0]) == (1, 10)
 
 
-def test_outputs_may_share_memory_only_if_their_inputs_do():
+def test_an_output_may_occur_twice_only_if_its_input_does():
     x, y, out = np.ones(2), np.full(2, 10.0), np.zeros(2)
-    for again in (out, out[:]):
-        with pytest.raises(hpcdist.ArgumentError, match=r"out\[0\] and out\[1\] share memory"):
-            hpcdist.allreduce(COMM, [x, y], out=[out, again if IS_LAST else np.zeros(2)])
+    with pytest.raises(hpcdist.ArgumentError, match=r"out\[1\] is also out\[0\]"):
+        hpcdist.allreduce(COMM, [x, y], out=[out, out if IS_LAST else np.zeros(2)])
     assert not out.any()
-    hpcdist.allreduce(COMM, [x, x], out=[out, out])
+    hpcdist.allreduce(COMM, [x, x[:]], out=[out, out])
     assert (out == COMM.size).all()
 
 

@@ -258,8 +258,8 @@ def allreduce(
     torch tensor does not record that it is read-only: pass the NumPy array behind it, or a clone.
 
     The arrays of a list or dict may share memory, as tied weights do: each element gets its sum once, at the cost of a
-    copy and of sending it once for each view. Each number in a list or dict costs a call of its own, and numbers are
-    slower if the ranks mix ints and floats.
+    copy and of sending it once for each view. Results that share memory must be equal, or one replaces the other. Each
+    number in a list or dict costs a call of its own, and numbers are slower if the ranks mix ints and floats.
 
     A 16-bit sum is rounded after each addition, or once per level with "shared". 16-bit and integer averages can send
     more bytes than a sum. Logical operators give 0 or 1. Results do not depend on the compiler, its flags or the

@@ -20,9 +20,10 @@ from hpcdist.collectives.call.numbers import reduce_number
 from hpcdist.collectives.run.host.arguments import DONE, RunArguments
 from hpcdist.collectives.run.host.programs import identity_of
 from hpcdist.device import accelerator_of
+from hpcdist.device.buffers import address_of
 from hpcdist.device.cuda_tensors import gpu_of_tensors, on_torch_stream
 from hpcdist.device.foreign import as_array
-from hpcdist.device.overlaps import overlapping_groups, tied_pairs
+from hpcdist.device.overlaps import overlapping_groups
 from hpcdist.kernels.bucket import copy_tensors
 from hpcdist.kernels.device import CUDA
 from hpcdist.kernels.extension import ENGINE, load
@@ -168,33 +169,22 @@ def _members(arrays: dict[Any, Any], out: Any) -> tuple[dict[Any, Any], dict[Any
         results = _by_key(out) if isinstance(out, COLLECTIONS) else {}
         if results.keys() != arrays.keys():
             raise InvalidCallError("out must have the same keys, or the same length, as buffer")
-    sources, targets, twins = {}, {}, {}
+    sources: dict[Any, Any] = {}
+    targets, twins = {}, {}
     first_keys: dict[int, Any] = {}
     for key, array in arrays.items():
         source = _checked(f"buffer[{key!r}]", array, written=out is None)
         target = source if out is None else _checked(f"out[{key!r}]", results[key], written=True)
         if (type(target), target.dtype, target.shape) != (type(source), source.dtype, source.shape):
             raise InvalidCallError(f"out[{key!r}] must have the shape, dtype and kind of memory of buffer[{key!r}]")
-        sources[key], targets[key] = source, target
-        if id(results[key]) in first_keys:
-            twins[key] = first_keys[id(results[key])]
-        first_keys.setdefault(id(results[key]), key)
-    if out is not None:
-        _check_tied_outputs(sources, targets)
-    for key in twins:
-        del sources[key], targets[key]
+        if id(results[key]) not in first_keys:
+            first_keys[id(results[key])] = key
+            sources[key], targets[key] = source, target
+            continue
+        first = twins[key] = first_keys[id(results[key])]
+        if source.size and out is not None and address_of(source) != address_of(sources[first]):
+            raise InvalidCallError(f"out[{key!r}] is also out[{first!r}], but their inputs differ; give each its own")
     return sources, targets, twins
-
-
-def _check_tied_outputs(sources: dict[Any, Any], targets: dict[Any, Any]) -> None:
-    """Refuse two outputs that share memory unless their inputs do, because one result would replace the other."""
-
-    def ties(arrays: dict[Any, Any]) -> set[tuple[str, ...]]:
-        return {(*sorted(pair),) for pair in tied_pairs({repr(key): array for key, array in arrays.items()})}
-
-    if (of_outputs := ties(targets)) and (clashes := of_outputs - ties(sources)):
-        one, other = min(clashes)
-        raise InvalidCallError(f"out[{one}] and out[{other}] share memory, but their inputs do not; give each its own")
 
 
 def _checked(name: str, array: Any, written: bool) -> Any:
