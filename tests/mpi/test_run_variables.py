@@ -234,6 +234,22 @@ def test_a_resume_checks_the_arrays_that_were_unpickled(shared, received):
         finished(train, shared)
 
 
+def test_a_run_that_has_no_digest_of_its_unpickled_arrays_resumes(shared, monkeypatch):
+    def train(folder, tick):
+        tables = {"own": np.arange(200), "received": COMM.bcast(np.arange(200))}
+        weights = np.zeros(3)
+        run = Run(folder, weights=weights)
+        for i, rows in run.enumerate(np.split(tables["received"], 4)):
+            weights += tables["own"][i] + rows[0]
+            tick(run)
+        return weights
+
+    with monkeypatch.context() as as_in_0_11:
+        as_in_0_11.setattr("hpcdist.sgd.loop.variables.sample_of_unpickled", lambda _: None)
+        stopped(train, shared, 2, COMM)
+    assert (finished(train, shared) == 306).all()
+
+
 def test_a_signal_in_the_last_step_of_a_stage_stops_the_next(shared):
     taken = []
 

@@ -16,10 +16,9 @@ _owned_by_torch: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def sample_of(array: Any) -> bytes | None:
-    """Return some elements of an array whose memory NumPy, CuPy or Python owns, or None for any other."""
+    """Return some elements of an array whose memory NumPy or CuPy owns, or None for any other."""
     if isinstance(array, np.ndarray):
-        is_readable = _is_owned(array) and not array.dtype.hasobject and array.itemsize <= NBYTES
-        return np.asarray(array).flat[:: _stride(array)].tobytes() if is_readable else None
+        return _elements(array) if _owner(array).flags.owndata else None
     cupy = sys.modules.get("cupy")
     if not (cupy and type(array) is cupy.ndarray and type(array.data.mem).__name__ in OWNED_BY_CUPY):
         return None
@@ -27,6 +26,13 @@ def sample_of(array: Any) -> bytes | None:
     if not dense.flags.c_contiguous or array.data.device_id != cupy.cuda.runtime.getDevice():
         return None
     return bytes(dense.reshape(-1)[:: _stride(array)].get().tobytes())
+
+
+def sample_of_unpickled(array: Any) -> bytes | None:
+    """Return some elements of an array in a Python object's bytes, as `comm.bcast` gives, or None for any other."""
+    base = _owner(array).base if isinstance(array, np.ndarray) else None
+    exporter = base.obj if isinstance(base, memoryview) else base
+    return _elements(array) if type(exporter) in (bytes, bytearray) else None
 
 
 def sample_of_tensor(tensor: Any) -> bytes | None:
@@ -50,11 +56,13 @@ def _stride(array: Any) -> int:
     return int(array.nbytes // NBYTES + 1)
 
 
-def _is_owned(array: np.ndarray) -> bool:
-    owner = array
-    while isinstance(owner.base, np.ndarray):
-        owner = owner.base
-    exporter = owner.base.obj if isinstance(owner.base, memoryview) else owner.base
-    is_unpickled = type(exporter) in (bytes, bytearray)  # as the result of `comm.bcast` is
-    # `resize` may have moved the owner.
-    return bool((owner.flags.owndata or is_unpickled) and np.may_share_memory(array, owner))
+def _owner(array: np.ndarray) -> np.ndarray:
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
+def _elements(array: np.ndarray) -> bytes | None:
+    is_there = np.may_share_memory(array, _owner(array))  # `resize` may have moved the owner
+    is_readable = is_there and not array.dtype.hasobject and array.itemsize <= NBYTES
+    return np.asarray(array).flat[:: _stride(array)].tobytes() if is_readable else None

@@ -34,7 +34,7 @@ from hpcdist.sgd.loop.counters import OwnCount, counts_of
 from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import Problems, diagnostic
-from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text
+from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text, sample_of_unpickled
 from hpcdist.sgd.loop.seeds import is_generator
 from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
@@ -44,6 +44,7 @@ PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic, datetime
 CLOCKS = (time.time, time.perf_counter, time.monotonic, time.process_time)
 DEPTH = 4  # of containers and objects within a variable
 ITEMS = 64  # of a container within a variable
+UNPICKLED = " (unpickled)"  # such arrays have their own digest, because that of 0.11.0 leaves them out
 SAVED_ITEMS = 10_000  # of one within a part
 VALUES = 512  # within a variable
 SAVED_VALUES = 100_000  # within all parts
@@ -82,6 +83,7 @@ class _Sample(NamedTuple):
     shape: tuple[int, ...]
     digest: str
     version: int = 0
+    suffix: str = ""  # of its variable's key in `array_samples`
 
 
 class Variables:
@@ -340,7 +342,8 @@ class Variables:
             if name in self.named or name in self._in_state or name.rpartition(".")[2] in self._values:
                 continue
             if isinstance(mark, _Sample):
-                digests[name] = xxhash.xxh3_64_hexdigest(f"{digests.get(name)} {mark.shape} {mark.digest}".encode())
+                key = name + mark.suffix
+                digests[key] = xxhash.xxh3_64_hexdigest(f"{digests.get(key)} {mark.shape} {mark.digest}".encode())
             elif type(mark) is int and path[1:] == (ITEMS // 4,):  # a list of indices
                 indices = [self._loops[0].before.get((name, index)) for index in range(ITEMS)]
                 digests[name] = xxhash.xxh3_64_hexdigest(repr([each for each in indices if type(each) is int]).encode())
@@ -349,7 +352,8 @@ class Variables:
     @diagnostic("the variables", dict)
     def other_arrays(self, stored: Mapping[str, str]) -> dict[str, bool]:
         """Return the variables whose `array_samples` differ from the `stored` ones, and whether that matters."""
-        names = (name for name, digest in self.array_samples().items() if stored.get(name, digest) != digest)
+        keys = (key for key, digest in self.array_samples().items() if stored.get(key, digest) != digest)
+        names = (key.removesuffix(UNPICKLED) for key in keys)
         unlisted = (name for name in names if not self.is_harmless(name))
         return {name: self._blocks(self._loops[0], name, {(*name.split("."),)}) for name in unlisted}
 
@@ -451,6 +455,8 @@ def _mark_of_array(array: Any, is_variable: bool) -> object:
         return _Sample(tuple(array.shape), xxhash.xxh3_64_hexdigest(sample), array._version)
     if is_tensor(array):  # PyTorch cannot swap a tensor that has a weak reference, so this refers to its storage
         return _Identity(array.untyped_storage()), 0 if array.is_inference() else array._version
+    if (sample := sample_of_unpickled(array)) is not None:
+        return _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample), suffix=UNPICKLED)
     sample = sample_of(array)
     return _Identity(array) if sample is None else _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample))
 
