@@ -164,7 +164,9 @@ class BoundParameters:
 
     def problem_if_written(self) -> str:
         """Return a problem if the program has written to an original since `note_originals`, and not to its layer."""
-        for name, reference, digest in self._noted if self._has_own_originals else ():
+        if not self._has_own_originals:
+            return ""
+        for name, reference, digest in self._noted:
             original = reference()
             if original is not None and _digest(original) != digest and _differs(original, self.views[name]):
                 return (
