@@ -25,7 +25,7 @@ define HELP
   make dist     build a wheel and a source distribution, with the manual, into dist/
   make clean    remove everything that the other targets made
 Variables: VENV=dir, PYTHON=python3.12, MPI=openmpi|mpich|none (use the cluster's MPI), WORKERS=test processes
-docs/contributing.md lists the other test suites and the long runs, and docs/results.md the benchmarks.
+docs/development.md lists the other test suites and the long runs, and docs/results.md the benchmarks.
 endef
 
 .PHONY: help test checks docs clean
@@ -40,7 +40,7 @@ test: $(STAMP)
 	@set -e; for part in missing-extensions test-main test-main-gpu; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory $$part; \
 	    took="$$took$$(printf '%6d s  %s' $$(($$(date +%s) - begun)) $$part)\n"; done; printf "\n$$took"
-	@echo "No test failed. docs/contributing.md lists the other suites."
+	@echo "No test failed. docs/development.md lists the other suites."
 
 checks: $(VENV)/.installed-lint
 	$(MAKE) --no-print-directory --jobs=2 --output-sync lint check-kernels docs

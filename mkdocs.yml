@@ -70,8 +70,5 @@ nav:
       - command-line.md
       - formats.md
       - checkpoint-format.md
-      - public-api.md
       - changelog.md
-  - Development:
-      - architecture.md
-      - contributing.md
+  - development.md

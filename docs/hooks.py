@@ -14,7 +14,7 @@ import hpcdist
 DOCS = Path(__file__).parent
 RESULTS = DOCS.parent / "results"
 MODULE_CELL = re.compile(r"^\| `(hpcdist[\w.]*)` \|", re.MULTILINE)
-MODULES = MODULE_CELL.findall((DOCS / "public-api.md").read_text(encoding="utf-8"))
+MODULES = MODULE_CELL.findall((DOCS / "limitations.md").read_text(encoding="utf-8"))
 # The names that open the page of the package. The others follow in alphabetical order.
 FIRST = (
     *("allreduce", "plan", "Plan", "empty", "select_gpu", "DistributedOptimizer", "DistributedSampler", "Run"),
@@ -52,9 +52,11 @@ def api_page(module: str) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Generate the API pages, and copy results/ to reports/, the changelog and the index of the job scripts."""
-    changelog = (DOCS.parent / "CHANGELOG.md").read_text(encoding="utf-8")
-    files.append(File.generated(config, "changelog.md", content=changelog.replace("](docs/", "](")))
+    """Generate the API pages, and copy results/ to reports/, the README, the changelog and the job scripts' index."""
+    for source, name in (("README.md", "index.md"), ("CHANGELOG.md", "changelog.md")):
+        text = (DOCS.parent / source).read_text(encoding="utf-8")
+        text = re.sub(r"]\((?=results/|jobscripts/|CHANGELOG)", "](../", text).replace("](docs/", "](")
+        files.append(File.generated(config, name, content=text))
     files.append(File.generated(config, "jobscripts.md", abs_src_path=str(DOCS.parent / "jobscripts" / "README.md")))
     for module in MODULES:
         files.append(File.generated(config, f"api/{module}.md", content=api_page(module)))
@@ -64,8 +66,8 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Link to the generated pages, and drop the word by which a console block tells the tests where to run."""
-    if page.file.src_uri == "public-api.md":
+    if page.file.src_uri == "limitations.md":
         markdown = MODULE_CELL.sub(r"| [`\1`](api/\1.md) |", markdown)
     markdown = markdown.replace("](../results/", "](reports/").replace("](../jobscripts/README.md", "](jobscripts.md")
-    markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
+    markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md").replace("](../README.md", "](index.md")
     return re.sub(r"^```console \w+$", "```console", markdown, flags=re.MULTILINE)

@@ -23,7 +23,7 @@ WORLD = MPI.COMM_WORLD
 
 def public_entries():
     """Yield the public functions and classes with an argument `comm`. Of `mpi.world`, only `world` is public."""
-    for name in re.findall(r"^\| `(hpcdist[\w.]*)`", (ROOT / "docs/public-api.md").read_text(), re.MULTILINE):
+    for name in re.findall(r"^\| `(hpcdist[\w.]*)`", (ROOT / "docs/limitations.md").read_text(), re.MULTILINE):
         if name == world.__name__ or ("adapters" in name and not importlib.util.find_spec("torch")):
             continue
         module = importlib.import_module(name)

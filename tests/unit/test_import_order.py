@@ -37,7 +37,7 @@ def test_check_detects_hdf5_loaded_before_mpi():
 
 
 def test_the_public_modules_need_only_import_hpcdist():
-    names = re.findall(r"^\| `(hpcdist\.[\w.]+)` \|", (ROOT / "docs/public-api.md").read_text(), re.MULTILINE)
+    names = re.findall(r"^\| `(hpcdist\.[\w.]+)` \|", (ROOT / "docs/limitations.md").read_text(), re.MULTILINE)
     names = [name for name in names if find_spec("torch") or "adapters" not in name]
     assert (
         python_output(f"import hpcdist; print(*(module.__name__ for module in [{', '.join(names)}]))").split() == names

@@ -16,7 +16,7 @@ PATCHES = re.compile(
 
 
 def rows():
-    section = (ROOT / "docs/architecture.md").read_text().partition("## What hpcdist replaces")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/development.md").read_text().partition("## What hpcdist replaces")[2].partition("\n## ")[0]
     cells = [line.split("|") for line in section.splitlines() if "`" in line]
     return [(re.findall(r"`(.+?)`", each[1]), re.findall(r"`(.+?)`", each[4])) for each in cells]
 
