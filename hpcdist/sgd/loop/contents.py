@@ -91,6 +91,12 @@ class RunContents:
 
         return put_back
 
+    def scripts_settings(self) -> dict[str, list[float]]:
+        """Return the optimizers' rates and decays as the script has given them, by their names in a message."""
+        own = ((name, part.given) for name, part in self.parts.items() if isinstance(part.given, DistributedOptimizer))
+        rates = {f"learning_rate of {name}": [float(optimizer._peak_rate)] for name, optimizer in own}
+        return rates | (self.torch.settings if self.torch else {})
+
     def updates(self) -> int:
         """Return the number of steps that the optimizers have taken."""
         count = self.torch.updates if self.torch and self.torch.optimizers else 0

@@ -401,6 +401,13 @@ def computed_from(
     return computed
 
 
+def places_of(values: Mapping[str, Any], code: CodeType, objects: Mapping[str, Any]) -> set[Place]:
+    """Return the places through which a function reaches `values`, those of a `Run`."""
+    scope = _Scope(code, objects)
+    named = {_place(node) for statement in _statements_of(code) for node in ast.walk(statement)}
+    return {each for place in named for each in (place, (*place, "values")) if _object(each, scope) is values}
+
+
 def _is_run(value: Any) -> bool:
     """Return whether `value` is a `Run`, whose module imports this one."""
     return any(kind.__module__ == "hpcdist.sgd.loop.run" for kind in type(value).__mro__)

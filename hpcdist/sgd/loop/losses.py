@@ -9,13 +9,16 @@ from typing import Any
 from mpi4py import MPI
 
 from hpcdist.checkpoint.nested import items_of
+from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.kept import VariableKey, pasted_lines, place_of, remedy, with_state
-from hpcdist.sgd.loop.notes import ANYWAY, Problems, RunNotes, or_harmless
+from hpcdist.sgd.loop.notes import ANYWAY, Problems, RunNotes, diagnostic, or_harmless
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
 RESET = "let a resume reset {} instead"
+
+_digest = diagnostic("a value", str)(fingerprint)
 
 
 class Losses:
@@ -166,6 +169,19 @@ class Losses:
         if blocking:
             record["unbound"] = sorted(self._unbound)
             record["blocking after the loop"] = sorted({key.name for _, _, each in by_rank for key in each})
+        return record
+
+    def differing(self, values: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, list[str]]:
+        """Return rank 0's metadata on the `values` and the `kept` variables that differ between the ranks."""
+        digests = {
+            ("differing values", name): _digest(value) for name, value in values.items() if isinstance(name, str)
+        }
+        digests |= {("differing variables", key.name): _digest(kept.get(str(key))) for key in self._blocking}
+        by_rank = self._comm.gather(digests) or []
+        record: dict[str, list[str]] = {}
+        for kind, name in digests:
+            if any(each.get((kind, name)) != digests[kind, name] for each in by_rank):
+                record.setdefault(kind, []).append(name)
         return record
 
     def _warn(self, names: list[str], blocking: dict[VariableKey, str]) -> None:

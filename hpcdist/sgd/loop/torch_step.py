@@ -64,7 +64,7 @@ class StepState(Part):
         self._checked: int | None = None  # the size of both when the parts were last checked
         self._probes: list[Any] = []  # hooks that show whether the first batch had a backward pass
         self._has_run_backward = False
-        self._settings = {  # as the script gives them, before any restore or step
+        self.settings = {  # as the script gives them, before any restore or step
             f"{key} of {name}": [group.get(f"initial_{key}", group.get(key)) for group in optimizer.param_groups]
             for name, optimizer in self.optimizers.items()
             for key in ("lr", "weight_decay")
@@ -180,7 +180,7 @@ class StepState(Part):
         return {
             "gradients": gradients,
             "views": views,
-            "settings": self._settings,
+            "settings": self.settings,
             "evaluating": [name for name, layer in self._layers().items() if not layer.training],
             "requires grad": {
                 name: flag for name, flag in self._flags().items() if flag != self._scripts_flags.get(name, flag)
@@ -248,7 +248,7 @@ class StepState(Part):
         """Scale the restored rates and decays as the script's have changed, and return those that cannot be."""
         problems = {}
         for setting, first in self._stored_settings.items():
-            if (now := self._settings.get(setting, first)) == first:
+            if (now := self.settings.get(setting, first)) == first:
                 continue
             key, _, name = setting.partition(" of ")
             optimizer = self.optimizers[name]

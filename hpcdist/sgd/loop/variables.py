@@ -31,7 +31,7 @@ import xxhash
 from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.counters import OwnCount, counts_of
-from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at
+from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at, places_of
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text, sample_of_unpickled
@@ -333,6 +333,31 @@ class Variables:
         with suppress(StopIteration, AttributeError):
             return state_of(attrgetter(key.name)(SimpleNamespace(**variables_of(next(frames)))))
         return {}
+
+    @diagnostic("run.values", list)
+    def deciding_values(self, names: Iterable[str], saved: Iterable[object], skips_loop: bool) -> list[str]:
+        """Return those entries of `values` that matter from the beginning of the latest loop on."""
+        loop = self._loops[-1]
+        frames = _frames()
+        holders = places_of(self._values, loop.code, frames[loop.code])
+        is_saved = partial(_is_saved, ids=_reachable(each for each in saved if each is not self._values))
+
+        def matters(name: str) -> bool:
+            places = {(*holder, name) for holder in holders}
+            has_arrays = _has_arrays(self._values[name], DEPTH)
+            return Flow(frames, is_saved, loop.code, loop.line, places, has_arrays, skips_loop).matters()
+
+        return [name for name in names if name in self._values and matters(name)]
+
+    def array_shapes(self) -> dict[str, str]:
+        """Return a digest of the shapes in each variable of `array_samples`."""
+        digests: dict[str, str] = {}
+        for path, mark in self._loops[0].before.items() if self._loops else ():
+            if isinstance(mark, _Sample) or not path[1:]:
+                shape = getattr(mark, "shape", mark)  # the mark of a list is its length
+                digests[path[0]] = xxhash.xxh3_64_hexdigest(f"{digests.get(path[0])} {shape}".encode())
+        names = {key.removesuffix(UNPICKLED) for key in self.array_samples()}
+        return {name: digest for name, digest in digests.items() if name in names}
 
     def array_samples(self) -> dict[str, str]:
         """Return a digest of the arrays in each variable when the outer loop began, except those that it changes."""

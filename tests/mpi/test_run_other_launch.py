@@ -1,0 +1,192 @@
+"""A launch that differs from the stored run: another number of ranks, fewer epochs, or another rate."""
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+from support.run_cases import finished, stopped
+from support.train_folders import shared
+
+import hpcdist
+from hpcdist import ArgumentError, Run
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+COMM = MPI.COMM_WORLD
+
+
+def on_fewer(function):
+    """Call `function` with a communicator that lacks the last rank."""
+    comm = COMM.Split(MPI.UNDEFINED if COMM.rank == COMM.size - 1 else 0)
+    if comm:
+        function(comm)
+        comm.Free()
+    COMM.Barrier()
+
+
+def summing(folder, tick, comm, decides, **options):
+    w = np.zeros(1)
+    run = Run(folder, comm=comm, w=w, values={"history": [], "count": 0}, **options)
+    sampler = hpcdist.DistributedSampler(comm, 100, batch=10, epochs=2)
+    for _ in run.epochs(2):
+        run.values.total = 0.0
+        for _, indices in run.enumerate(sampler):
+            run.values.total += float(indices.sum())
+            run.values.count += 1
+            w += run.values.count
+            tick(run)
+        run.values.history.append(run.values.total)
+        decides(comm, run, w)
+    return w.item()
+
+
+def only_logs(comm, run, w):
+    print(comm.allreduce(run.values.total), run.values.history)
+
+
+def test_another_number_of_ranks_may_continue_sums_that_are_only_logged(shared):
+    stopped(lambda folder, tick: summing(folder, tick, COMM, only_logs), shared, 8, COMM)
+
+    def resume(comm):
+        assert finished(summing, shared, comm=comm, decides=only_logs) == 210
+
+    on_fewer(resume)
+
+
+def test_another_number_of_ranks_is_refused_if_a_ranks_own_sum_reaches_the_model(shared):
+    def train(folder, tick, comm=COMM, **options):
+        w = np.zeros(1)
+        run = Run(folder, comm=comm, w=w, **options)
+        for _ in run.epochs(1):
+            run.values.total = 0.0
+            for _, indices in run.enumerate(hpcdist.DistributedSampler(comm, 100, batch=10)):
+                run.values.total += float(indices.sum())
+                tick(run)
+            w += comm.allreduce(run.values.total)
+        return w.item()
+
+    def resume(comm):
+        expected = rf"(?s)run.values\['total'\] differed .* resume on {COMM.size} ranks.*harmless=\[\"total\"\]"
+        with pytest.raises(ArgumentError, match=expected):
+            finished(train, shared, comm=comm)
+
+    stopped(train, shared, 8, COMM)
+    on_fewer(resume)
+    assert finished(train, shared) == 4950
+
+
+def test_another_number_of_ranks_is_refused_if_a_ranks_own_variable_reaches_the_model(shared):
+    def train(folder, tick, comm=COMM):
+        w = np.zeros(1)
+        run = Run(folder, comm=comm, w=w)
+        seen = run.restored("seen", 0)
+        for _ in run.epochs(1):
+            for _ in run.enumerate(range(4)):
+                seen += comm.rank
+                w += comm.allreduce(seen)
+                tick(run)
+
+    def resume(comm):
+        with pytest.raises(ArgumentError, match="seen differed between the ranks"):
+            finished(train, shared, comm=comm)
+
+    stopped(train, shared, 2, COMM)
+    on_fewer(resume)
+
+
+@pytest.mark.parametrize("seed", [0, None])
+def test_another_number_of_ranks_checks_the_split_but_not_what_depends_on_the_ranks(shared, seed):
+    def train(folder, tick, comm=COMM):
+        order = comm.bcast(np.random.default_rng(seed).permutation(200))
+        bounds = np.linspace(0, 100, comm.size + 1)
+        own = np.random.default_rng([comm.rank, comm.size]).random(50) + (np.arange(50) < comm.rank)
+        w = np.zeros(1)
+        run = Run(folder, comm=comm, w=w)
+        for _ in run.epochs(1):
+            for i, _ in run.enumerate(range(4)):
+                w += order[i] + bounds[1] + comm.allreduce(own[i])
+                tick(run)
+        return run.step
+
+    def resume(comm):
+        if seed is None:
+            with pytest.raises(ArgumentError, match=r'(?s)without a seed.*harmless=\["order"\]'):
+                finished(train, shared, comm=comm)
+        else:
+            assert finished(train, shared, comm=comm) >= 4
+
+    stopped(train, shared, 2, COMM)
+    on_fewer(resume)
+
+
+def test_another_number_of_ranks_checks_what_the_top_of_the_epoch_computes(shared):
+    def train(folder, tick, comm=COMM):
+        w = np.ones(1)
+        run = Run(folder, comm=comm, w=w)
+        for _ in run.epochs(1):
+            teacher = w.copy()
+            for _ in run.enumerate(hpcdist.DistributedSampler(comm, 40, batch=10)):
+                w += teacher
+                tick(run)
+
+    def resume(comm):
+        with pytest.raises(ArgumentError, match="has computed teacher again"):
+            finished(train, shared, comm=comm)
+
+    stopped(train, shared, 2, COMM)
+    on_fewer(resume)
+
+
+def descend(folder, tick, epochs=3, rate=0.5, batches=2, **options):
+    weights = {"w": np.zeros(1)}
+    with hpcdist.DistributedOptimizer(COMM, weights, "sgd", rate) as optimizer:
+        run = Run(folder, optimizer=optimizer, **options)
+        for _ in [0] if epochs is None else run.epochs(epochs):
+            for _ in run.enumerate(range(batches)):
+                optimizer.step({"w": -np.ones(1)})
+                tick(run)
+        return weights["w"].item()
+
+
+@pytest.mark.parametrize(
+    ("first", "other", "cause", "name"),
+    [
+        ({}, {"epochs": 2}, "ends before epoch 2", "length"),
+        ({}, {"rate": 0.25}, r"learning_rate of optimizer to \[0.25\], but the run had \[0.5\]", "schedule"),
+        ({"epochs": None, "batches": 6}, {"batches": 4}, "has 4 batches, but the run had 6", "length"),
+        ({"epochs": None, "batches": 6}, {"rate": 1}, "learning_rate", "schedule"),
+    ],
+)
+def test_a_finished_run_is_not_the_result_of_another_request(shared, first, other, cause, name):
+    assert finished(descend, shared, **first) == 3
+    with pytest.raises(ArgumentError, match=rf'(?s){cause}.*harmless=\["{name}"\]'):
+        finished(descend, shared, **first | other)
+    assert finished(descend, shared, **first | other, harmless=[name]) == 3
+    assert finished(descend, shared, **first) == 3
+
+
+def test_a_stopped_run_is_not_the_result_of_fewer_epochs(shared):
+    stopped(descend, shared, 5, COMM)
+    with pytest.raises(ArgumentError, match="ends before epoch 2"):
+        finished(descend, shared, epochs=2)
+
+
+def test_a_finished_run_may_be_evaluated_without_epochs_or_extended_with_another_rate(shared):
+    finished(descend, shared)
+    assert finished(descend, shared, epochs=0, rate=1) == 3
+    assert finished(descend, shared, epochs=4, rate=1) == 5
+    assert finished(descend, shared, epochs=4, rate=1) == 5
+
+
+def test_a_script_with_two_stages_in_one_folder_skips_both(shared):
+    def stages():
+        w = np.zeros(1)
+        for first, end in ((0, 2), (2, 3)):
+            run = Run(shared, w=w)
+            for _ in run.epochs(first, end):
+                for _ in run.enumerate(range(2)):
+                    w += 1
+        return w.item()
+
+    assert stages() == stages() == 6
