@@ -37,6 +37,10 @@ def require_finite(*arrays: Any) -> None:
     An array that holds an infinity already, such as a mask, is refused only for NaN. Copies are not checked.
     `DistributedOptimizer` calls this for its parameters and its state. This does not communicate.
 
+    For your own update rule, call `require_finite(weights, velocity)` once. A refused save raises `DivergedError` on
+    all ranks. To roll back, catch it, restore, and change something such as the learning rate. Do not catch its base
+    class `AgreedError`, or a full disk would repeat the same steps without end.
+
     Args:
         *arrays: Contiguous NumPy or CuPy arrays, or dense tensors on their final device. They are not kept alive.
 

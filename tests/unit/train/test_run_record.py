@@ -46,7 +46,7 @@ def test_record_has_each_launch_with_its_steps_and_outcome(monkeypatch):
     ]
     assert (launches[2]["error"], launches[2]["job"]) == ("out of memory", "17")
     assert (record()["format"], record()["step"], record()["data"]) == (1, 6, summary()["data"]["digest"])
-    manual = (ROOT / "docs" / "training.md").read_text()
+    manual = (ROOT / "docs" / "formats.md").read_text().partition("# The record of a run")[2].partition("\n## ")[0]
     assert [key for key in (*record(), *launches[3], *launches[3]["result"]) if f"`{key}`" not in manual] == []
 
 
