@@ -10,6 +10,10 @@
 
 The files are in tmpfs, so they survive the job but not the node. A job that has lost a node can restart on the
 remaining nodes and find every shard there, without reading a checkpoint from the shared file system.
+
+The copies count against the job's memory limit until the run completes. They do not survive a reboot, a job-private
+/dev/shm, an epilog that clears it, or systemd's `RemoveIPC`. `hpcdist train` reports a failed copy, and tries again at
+the next interval.
 """
 
 from hpcdist.checkpoint.partner.copies import PartnerCopies
