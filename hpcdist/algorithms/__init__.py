@@ -3,6 +3,9 @@
 Each algorithm has its own module, which also defines its `scatter_reduce` (reduce-scatter) and `all_gather` phases if
 it has them. `table` lists their names and capabilities. The exported functions shadow their modules, so import a phase
 with `from hpcdist.algorithms.ring import scatter_reduce`.
+
+The docstrings note known differences from the sources. These are model-labelled, and only those that name another
+project's code were checked against a source.
 """
 
 from __future__ import annotations

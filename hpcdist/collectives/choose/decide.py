@@ -5,6 +5,25 @@ model of the links. Each proposes an algorithm or abstains. The first proposal w
 the objections to earlier ones become part of `plan.why`.
 
 The choice depends only on information gathered from all ranks, so every rank makes the same choice.
+
+Without a table, "auto" chooses an all-reduce as follows:
+
+- Ranks that share a node use "shared". Host arrays need the C engine on all ranks for that, and GPU arrays the path
+  "peer".
+- Between nodes, it takes the lowest predicted time among ring, halving_doubling, binary_blocks, circulant,
+  recursive_doubling and recursive_multiplying. For large buffers, a near tie goes to the ring, which is no candidate
+  above 512 nodes.
+- If ranks share a node but cannot use "shared", the candidates differ. They include hierarchical and the algorithms for
+  several NICs.
+- A codec that rounds stochastically may get "direct", because each further hop adds to its error.
+
+In several racks, the choice is adapted to them, unless a table names the algorithm between nodes for exactly these
+numbers of ranks and nodes. `hpcdist predict --explain` shows the choice for a plan.
+
+The other collectives also try a table and then "shared". On the GPUs of several nodes, "shared" serves only a
+reduce-scatter or an all-gather of at least 16 KiB per rank. Otherwise allgather and reduce_scatter take circulant or
+ring, and bcast and reduce may also take tree. gather, scatter and alltoall take direct, or pairwise for a large
+alltoall.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 An algorithm with two levels sends the least through the uplinks. It is chosen only if it would cost little on a network
 with full bandwidth. Otherwise the ranks are sorted by rack, which costs nothing there.
+
+Buffers of up to 32 KiB ignore racks. Racks count only if every node has one, and some rack has several nodes.
 """
 
 from __future__ import annotations
