@@ -3,6 +3,17 @@
 The function is traced with arrays whose values cannot be read. The call is then repeated, and the schedule is compared
 with the function on values that include infinities, NaNs, and huge and tiny ones. The time depends on the messages, and
 not on the length, unless the function builds datatypes or index arrays.
+
+Messages may have buffers, datatypes or pickled arrays. The engine sends each slice of a packed message by itself. The
+function may use `concatenate`, `roll`, `pad`, and scratch from `np.empty` or `np.zeros`, and may add several received
+parts in a fixed order. Compiling has the limits of `hpcdist.functions.simulated`, and these:
+
+- It refuses a rank that needs two versions of an element at once, as when it forwards a part and also adds to it.
+- The buffer may have at most 16,384 slices.
+- Above 33 ranks, the repeated calls and the comparison use 16 ranks.
+- The sum of two NaNs may be another NaN than the function's.
+- Blocking calls refuse a compiled function, because their programs serve many lengths. A sharded optimizer refuses it,
+  because it needs two phases.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ optimizers, and none can hold up another.
 
 All ranks reduce the buckets in the same order. MPI's own waits spin, so a function begins only once all ranks have
 arrived. On a GPU, its input is then complete.
+
+The optimizer's step raises any exception of the function.
 """
 
 from __future__ import annotations
