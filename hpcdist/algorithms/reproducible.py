@@ -4,6 +4,9 @@ The canonical order splits the ranks at the largest power of two below their num
 and combines the two results. Every step here adds at most one value to a chunk, so all executors give the same bits.
 
 Only a NaN's payload may vary. For `algorithm="reproducible"`, the cost model chooses among the variants of `build`.
+
+"reproducible" ignores selection tables and refuses codecs. It is fastest if each node has consecutive ranks, and their
+number is a multiple of a large power of two.
 """
 
 from __future__ import annotations
