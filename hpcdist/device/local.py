@@ -46,6 +46,9 @@ def select_gpu() -> int:
 
     If your home is read-only, call this before importing CuPy, so that hpcdist can move CuPy's cache of kernels.
 
+    Every rank compiles the kernels that CUPY_CACHE_DIR lacks, so run a small job before a large one, or name a
+    node-local folder.
+
     Raises:
         RuntimeError: If CuPy or a GPU is missing, or CUDA_VISIBLE_DEVICES or HPCDIST_GPU names a nonexistent GPU.
     """

@@ -3,6 +3,10 @@
 UCX caches its registrations by address, and relies on hooks in the GPU's driver to drop those of freed memory. Without
 the hooks, it silently sends the old contents once an address is reused. Both the cache and the hooks are observed
 here, because UCX also reads its settings from files, and a variable may have changed since MPI was initialized.
+
+conda-forge's UCX has no hooks without CUDA's runtime library. UCX_MEMTYPE_CACHE=n and UCX_RCACHE_ENABLE=n turn its
+caches off, but UCX then registers each large message anew. To keep the caches, install conda-forge's `cuda-cudart`,
+export only OMPI_MCA_opal_cuda_support=true, and run `hpcdist doctor`. The emulation of CUDA cannot test this.
 """
 
 from __future__ import annotations

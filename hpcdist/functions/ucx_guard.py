@@ -1,6 +1,9 @@
 """Keep a user's function from crashing in MPI under `hpcdist run --cuda-aware`.
 
 The UCX wheel lets Open MPI send GPU memory, but Open MPI's own code still reads and copies it on the host.
+
+So `Allreduce` and most other collectives crash on GPU arrays, as do `Bsend`, `Sendrecv_replace`, `Pack`, `Reduce_local`
+and non-contiguous datatypes. hpcdist prevents these crashes only within an all-reduce function of (comm, buffer).
 """
 
 from __future__ import annotations
