@@ -133,6 +133,11 @@ def timeline(folder: Path) -> None:
     Of a sweep, it lists the four costliest sizes of each algorithm, without calibration and checks. auto and call:
     count under the algorithm that they run, and the baselines as own work. Record only a few sizes, and take the times
     from a sweep that does not record. In a training study, rank 0 can be late because it writes the results.
+
+    Account: own work in the trainer's model lasts until its GPU kernels have ended, and includes any loader other than
+    the trainer's and run.enumerate. Other communication covers other collectives, libraries, your own function and the
+    check of a call. Checkpoints include waiting for a rank that saves, and the rest of hpcdist includes later set-up.
+    Recording adds no message and no GPU synchronization.
     """
     launch, is_newest = _choose(folder)
     recorded = _timeline_of(launch, folder)

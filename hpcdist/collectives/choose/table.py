@@ -20,6 +20,19 @@ but uses the table's cost model if that was fitted at the same level.
 A table is data: an algorithm FILE.py:FUNCTION in it is executed only if the user has allowed that file and
 function. A sweep writes FILE as an absolute path. A relative one is looked up in the working directory, and then in the
 directory of the table.
+
+A rule applies to its collective, memory kind and data path, and to dtypes of the same width. "auto" takes the first of
+these that exists:
+
+1. The rule for exactly the job's numbers of ranks and nodes.
+2. The nearest rule within a factor of 2 that has the same placement: one node, one rank per node, or several ranks on
+   several nodes.
+3. A rule for one rank per node, applied between the nodes as "shared:ALGORITHM".
+4. The table's cost model.
+
+Only the first was measured on the job's ranks, so "auto" skips the others if they look worse than its usual choice.
+"sparing", "shadowed", "one_kernel" and custom algorithms need an exact rule. On one node, arrays from `hpcdist.empty`
+keep their zero-copy all-reduce, which a sweep does not measure.
 """
 
 from __future__ import annotations

@@ -44,6 +44,9 @@ def export(sweeps: tuple[Path, ...], name: str, out: Path, nodes: int | None, ba
     With this file, the library uses its fastest all-reduce algorithm in any MPI program, without hpcdist. Rank counts
     that were not measured keep the library's own choice. openmpi-json requires Open MPI 6 or newer. ucc translates
     measurements made with Open MPI or MPICH to UCC's algorithms.
+
+    openmpi-json and ucc have not been tested with their libraries. No library has been measured with in-network
+    reduction.
     """
     form = FORMATS[name]
     if base and not form.has_base:
