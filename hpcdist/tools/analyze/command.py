@@ -98,6 +98,13 @@ def analyze(
     The largest sizes are not normal beyond 3 times the expected latency plus 1.35 times the transfer time (2.5 times
     for MPI's collectives). There is no verdict between that and the limit, if the sizes are too small, if a healthy and
     a faulty machine fit equally well, or if the simulator has no model, as for gather.
+
+    A result is also not normal if the run failed, values are wrong, or only some hosts use RDMA. On GPUs, only NCCL's
+    collectives and a pair of ranks on two hosts get a verdict. No preset knows your processor, so host buffers are
+    judged only against the link rate, unless you write a topology file.
+
+    A GPU sweep or a full nccl-tests log names the GPU, which selects a preset; other logs need --topology.
+    --write-topology fits the log's table with the most ranks.
     """
     given = Given(**{name: value for name, value in hardware.items() if value})
     if given.topology and given.topology not in PRESETS and not Path(given.topology).is_file():

@@ -95,6 +95,10 @@ def slow_hosts(
     Uplinks show only if tests overlap, so a test should outlast its start-up. Without a topology, racks are inferred,
     which is dependable only for two racks with consecutive host names. If the batch script's host fails, there is no
     report. The default launcher is mpirun, because concurrent steps of srun --mpi=pmix can hang with Slurm 22.05.
+
+    The search misses a fault that more than three quarters of the hosts share. It does not test every pair, so it can
+    miss one bad path through the switches. It reports an uplink as slow even if that is oversubscribed by design. It
+    has run only with Open MPI.
     """
     if not (job := hostlist.job_hosts()) or not (allocation := own_job()):
         raise ValueError("slow-hosts runs inside a Slurm job; use sbatch or salloc, or give logs to `hpcdist analyze`")

@@ -111,6 +111,8 @@ def place(
     With --format rankfile it is an Open MPI rankfile with one core per rank, for
 
         mpirun --map-by rankfile:file=FILE ...
+
+    The search is a heuristic, but never does worse than filling the hosts in order.
     """
     size = dp * pp * ep
     _check_limits(size, ep)

@@ -149,6 +149,14 @@ def simulate(
     Gradients are sent in BF16 even without --bf16-gradients. --search tries only the schedules 1f1b and interleaved,
     with up to 64 pipeline ranks, 8 stages per rank and 64 sequences per micro-batch. NVLink bridges between PCIe cards
     are not modelled, and for mi300x, h100-pcie and l40s, compute time counts only FLOPs.
+
+    Context parallelism and offloading are not modelled, and attention kernels newer than FlashAttention-2 are faster
+    than simulated. Steps have been checked only on a100, h100, h200, h800 and gb200. The memory estimate exceeds 80 GiB
+    for some published runs that did fit. On the other hand, the default --memory-margin can be too small with
+    --recompute full and large micro-batches.
+
+    Messages share links max-min fairly. hpcdist/simulate/topology.py has the presets' values and sources; virtual has
+    lossless links of 200 Mbit/s.
     """
     others["seed"] %= 1 << 64  # NumPy needs an unsigned seed
     place = ClusterOptions(**{name: others.pop(name) for name in ClusterOptions.__dataclass_fields__})
