@@ -5,6 +5,10 @@
 #
 # The result is gpu-report-JOBID.md, which you can attach to a bug report. The job needs CuPy, from hpcdist's extra
 # `cuda` or `cuda13`, and the test tools: pip install pytest pytest-mpi
+#
+# To request GPUs in another way, cancel this script's request with --gpus-per-node=0. Slurm 26.05 refuses that option
+# together with --gres, so remove the lines instead:
+#     sbatch --gres=gpu:gh200:4 <(grep -v '^#SBATCH --gpu' gpu-report.sbatch)
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=gpu-report

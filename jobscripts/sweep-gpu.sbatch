@@ -15,6 +15,10 @@
 #   sweep.json, sweep.csv, busbw.png, busbw.svg  all results; the figure has the default path
 #   N-nodes.json, .png, .svg                     results of each node count; N-ranks.* has up to four more rank counts, on all paths
 # The job succeeds only if it has finished, and every element of every result was correct.
+#
+# To request GPUs in another way, cancel this script's request with --gpus-per-node=0. Slurm 26.05 refuses that option
+# together with --gres, so remove the lines instead:
+#     sbatch --gres=gpu:gh200:4 <(grep -v '^#SBATCH --gpu' sweep-gpu.sbatch)
 
 #SBATCH --account=YOUR_ACCOUNT
 #SBATCH --job-name=sweep-gpu
