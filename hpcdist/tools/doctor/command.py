@@ -68,6 +68,14 @@ def doctor(checkpoint_dir: Path, network: bool, network_seconds: float, timeout:
     The exit status is 1 if any check fails, and 0 if there are only warnings. The storage checks write to a temporary
     subdirectory of the checkpoint directory and remove it afterwards. The doctor cannot see disk quotas, or a GPU
     allocator that is selected in code.
+
+    hpcdist needs at least mpi4py 4.0, h5py 3.11, NumPy 1.26, CuPy 13.0 and PyTorch 2.5; PyTorch 2.3 and 2.4 get only a
+    warning. Its PyTorch backend needs 2.9.
+
+    The oldest versions have limits. With NumPy 1.26, a host array that offers only DLPack cannot take a result, and pip
+    chooses CuPy 13, which needs the site's CUDA module. With CuPy 13.0, training and CUDA tensors cannot use bfloat16.
+    With a CPU build of PyTorch 2.5, --shard-optimizer does not overlap its all-gather. With PyTorch 2.9,
+    torch.distributed.pipelining fails on the backend, as it does on Gloo.
     """
     comm, problem = start(timeout)  # modules that need MPI are imported lazily, after this call
     first = is_first(os.environ) if problem else comm.rank == 0
