@@ -30,7 +30,8 @@ class Resilient(FaultTolerantGroup):
 
     The constructor is collective over `comm`, and the methods are collective over the surviving ranks. Start the job
     with `hpcdist run --survive`. If the MPI library lacks ULFM, the constructor returns a `QuorumGroup`, which has the
-    same interface and counts as a `Resilient`.
+    same interface and counts as a `Resilient`. That group needs two surviving ranks, and tolerates one failure at a
+    time, or two with five or more ranks. Beyond that, the survivors raise `TimeoutError`.
 
     Example:
         world = hpcdist.Resilient(MPI.COMM_WORLD)
