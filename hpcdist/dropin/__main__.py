@@ -32,7 +32,8 @@ def _parser() -> argparse.ArgumentParser:
         "--report",
         action="store_true",
         help="At exit, print the calls, bytes and time of rank 0's mpi4py collectives by path, and the "
-        "other ranks' totals.",
+        "other ranks' totals. The smallest share of the run bounds any gain, because the others include waiting. The "
+        "report itself takes time, so compare whole runs without it.",
     )
     parser.add_argument(
         "--reproducible",
