@@ -7,6 +7,16 @@ MODEL is the name or folder of a Qwen-MoE, Mixtral or OLMoE. `from_pretrained("O
 An expert's layers are named gate_proj, up_proj and down_proj in all these models. DoRA cannot adapt them, because it
 reads their weights. Each rank loads the whole model before it keeps its own experts, and `save` collects them all in
 rank 0's host memory.
+
+To use it in your own script, copy this file next to that script:
+
+    from torch_moe import save, shard
+
+    model = shard(AutoModelForCausalLM.from_pretrained(name))
+    model = get_peft_model(model, LoraConfig(target_modules=["q_proj", "gate_proj", "up_proj", "down_proj"])).train()
+    ddp = DistributedDataParallel(exclude_from_ddp(model))
+    ...
+    save(model, "out/model")
 """
 
 import sys

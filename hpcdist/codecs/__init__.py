@@ -3,6 +3,18 @@
 A codec is applied at every hop of a schedule: a rank decodes what it receives, reduces it and encodes the partial sum
 again. See `hpcdist.transport.coded`. On a GPU, a codec gives the host's bits, except for the random numbers of qsgd and
 terngrad, and for ties in topk.
+
+`levels` takes 3 to 256 levels, and `qsgd` an odd number. Codecs below 16 bits run in Python, without shared memory.
+The 16-bit codecs, `qsgd`, `terngrad` and `signsgd` have no error feedback, and `--preset` takes no 16-bit codec.
+
+Early gradients are the largest, so in training the codecs below 16 bits, except `dgc`, start after twice the warm-up
+steps. `topk`, `dgc` and `powersgd` delay updates, and `terngrad` adds noise, which is why they can diverge. `onebit`
+has a default momentum of 0.7, and a higher one draws a warning; with the DDP hook, set it in your optimizer.
+
+The default checkpoints of `hpcdist train`, and that of a stop, store each rank's residuals if all fit into 1 GiB. Any
+other save sums and redistributes them, which changes the run's later bits. A partner copy sends the residuals
+uncompressed, so `job.sbatch --restarts` makes copies rarer by the compression ratio, and none if checkpoints come
+sooner.
 """
 
 from __future__ import annotations

@@ -4,6 +4,20 @@ The controller is rank 0 of its job. It runs the user's client code, or is a ser
 Hosts are grouped into islands. A client allocates slices of virtual devices, places arrays on them, and dispatches
 programs asynchronously.
 
+`allreduce` sums across islands, `Pipeline` turns a pipeline schedule into a program, and `Batched` lets threads share a
+frozen model. For GPUs, pass `device="cuda"` to `run`, or `--device cuda` to `hpcdist controller attach`. Arrays are
+sharded only along their first axis, and a slice cannot span islands.
+
+If a host fails, its slices move to surviving hosts and unfinished programs restart, so a function may be called more
+than once. A replicated array survives while one host has a copy, but a scattered array does not. The other ranks of the
+failed job continue only under `hpcdist run --survive` with ULFM. With that option or a memory limit, the cost of a call
+grows with the number of hosts.
+
+Clients share the hosts' processes, so a function that hangs or crashes affects its whole island. `hpcdist controller
+status` shows where a function hangs, and `hpcdist controller drain 1` empties island 1 and ends its job.
+
+The modules are:
+
 - `api` and `client` are the user API, and `start` and `service` assign the controller and host roles.
 - `remote` is the client in another process, `sessions` serves it, and `channel` connects the two.
 - `trace` turns a Python function into a dataflow graph, `trace_cache` keys it, and `shipping` packs its functions.

@@ -35,7 +35,21 @@ DEVICE_OPTION = click.option(
 
 @click.group(context_settings=CONTEXT)
 def controller() -> None:
-    """Drive many ranks from Python clients, while MPI jobs join and leave as its hosts (experimental)."""
+    """Drive many ranks from Python clients, while MPI jobs join and leave as its hosts (experimental).
+
+    Under Slurm, these commands start the service, two islands and a client:
+
+    \b
+        service=$(sbatch --parsable --nodes=1 jobscripts/job.sbatch hpcdist controller start)
+        islands=$(sbatch --parsable --nodes=2 --array=1-2 --dependency=after:$service \\
+            jobscripts/job.sbatch hpcdist controller attach)
+        sbatch --nodes=1 --dependency=after:$islands \\
+            jobscripts/job.sbatch python jobscripts/transformer.py pipeline
+
+    The jobs find each other through controller.json in the submission directory, so give each controller its own
+    directory or --file. Two minutes before its time limit, an island moves its arrays to other islands and exits. A
+    client can also run on a login node that reaches the compute nodes over TCP.
+    """  # noqa: D301 - click reads \b
 
 
 @controller.command(context_settings={"allow_interspersed_args": False})

@@ -45,6 +45,9 @@ def connect(
     `close`. Clients cannot use each other's arrays. A client gets its whole share of an island only while it has runs
     queued, so submit ahead. Running functions are never preempted.
 
+    Functions and their global variables are sent with cloudpickle. Each call hashes the arrays among those variables,
+    so pass large data with `scatter` or `replicate`. The client misses changes to the state of random generators.
+
     A call runs what you last defined or reloaded, and submitted calls keep the old definitions; `definitions` lists the
     changes that the client misses. Your own modules are sent too, even if a function imports them in its body. Restart
     the islands after you change an installed package.

@@ -171,6 +171,10 @@ def sharded(function: Callable[..., Any] | None = None, **how: Any) -> Any:
 
     Use it as `@sharded` or with options, as in `@sharded(summed=True)`, and call it as `function.on(devices)(x)`.
 
+    A function of only replicated arrays must give the same result on each device, so pass it a seed for random numbers.
+    Pass changing values as arrays, because each new constant causes a new trace. The client infers shapes by calling
+    the function on zeros, which repeats its side effects; give a stand-in as `like` to avoid that.
+
     Args:
         function: Function from arrays to arrays, both optionally nested in tuples, lists and dicts. They are NumPy
             arrays, or CuPy arrays on a GPU island, and are sharded along their first axis. The function must not modify

@@ -115,6 +115,9 @@ class Graph:
     is a 64 x 128 float32 array on two devices. A function's output is complete before any of it is sent. The only
     reduction is a sum, and a move cannot produce `Layout.summands`.
 
+    Layouts partition only the first axis, and shapes are fixed when the graph is built. There is no automatic
+    differentiation, so write the backward pass as nodes.
+
     To predict the time and the critical path, pass each rank's lowered program and a cost model to
     `hpcdist.simulate.virtual_time.simulate`. A plan's `record` returns measured events in the same format. Render
     either with `hpcdist.simulate.draw_timeline.draw` or `hpcdist.simulate.timeline.write_chrome_trace`.

@@ -1,12 +1,13 @@
 """Expert parallelism for mixture-of-experts layers: routing, token dispatch and combine, and expert placement.
 
-`Router` chooses the experts, and `Dispatcher` moves the tokens. In the backward pass, `Batch.weight_gradient` and
-`Router.gradient` give the router's gradients. `hpcdist bench experts` compares the dispatcher with all-to-all
-exchanges.
+`Router` chooses the experts, and `Dispatcher` moves the tokens. `Batch.dispatch` and `Batch.combine(weighted=False)`
+are each other's backward pass. `Batch.weight_gradient` and `Router.gradient` give the router's gradients.
+`hpcdist bench experts` compares the dispatcher with all-to-all exchanges.
 
-To balance the load, `rebias` updates the routing bias. `balance(..., apart=True)` computes a placement with replicas of
-busy experts, and `repair` adjusts one. `split` and `to_slots` assign tokens to the replicas. `migration` builds the
-graph that moves weights and optimizer state to a new placement. The losses stay the same up to rounding.
+To balance the load, `rebias` updates a routing bias (DeepSeek-AI, 2024), which steers tokens away from busy experts.
+`balance(..., apart=True)` computes a placement with replicas of busy experts, and `repair` adjusts one. `split` and
+`to_slots` assign tokens to the replicas. `migration` builds the graph that moves weights and optimizer state to a new
+placement. The losses stay the same up to rounding.
 """
 
 from typing import TYPE_CHECKING

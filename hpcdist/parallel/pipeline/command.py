@@ -50,7 +50,27 @@ _costs = options(
 
 @click.group(context_settings=CONTEXT)
 def pipeline() -> None:
-    """Print, plot and compare pipeline-parallel schedules."""
+    """Print, plot and compare pipeline-parallel schedules.
+
+    In the table, p is the number of ranks, and v the stages per rank. F and B are the times of a forward and a backward
+    pass. Zero-bubble (zb) schedules split B into the input gradient I and the weight gradient W, and fill the idle time
+    (the bubble) with W. Memory is the peak number of micro-batches whose activations a rank holds.
+
+    \b
+        Schedule          Memory     Bubble
+        gpipe             all        (p-1)(F+B)
+        1f1b              p          (p-1)(F+B)
+        interleaved:v     p+(p-1)/v  (p-1)(F+B)/v
+        eager-1f1b        2p-1       (p-1)(F+B), with transfers hidden
+        zb-h1             p          (p-1)(F+I-W), if W is shortest
+        zb-h2             2p-1       none, if F=I=W and steps have no barrier
+        interleaved-zb:v  p          less than with zb-h1
+        zbv               p          less than with zb-h1
+        dualpipe          p+1        see predict
+        dualpipev         p+1/2      see predict
+
+    help(hpcdist.parallel.pipeline.schedules) names their sources.
+    """  # noqa: D301 - click reads \b
 
 
 @pipeline.command()
