@@ -25,10 +25,13 @@ from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on, waiting_for_all
-from hpcdist.mpi.world import guard
+from hpcdist.mpi.comm_cache import ranks_in
+from hpcdist.mpi.out_of_band import OUT_OF_BAND
+from hpcdist.mpi.world import before_finalize, guard
 from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
 from hpcdist.sgd.loop.drift import WITH_EXPERTS
 from hpcdist.util.backoff import is_check_due
+from hpcdist.util.shutdown import fail_at_exit
 
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
 
@@ -37,6 +40,13 @@ HOW_TO_SAVE = (
     'Save with hpcdist.Run("out", model=ddp, optimizer=optimizer), from which `hpcdist checkpoint export out model.pt` '
     "writes the whole state dict"
 )
+SAVED_ALONE = (
+    "rank {} has saved a state_dict(), which has only its own experts, but rank {} has saved none. " + HOW_TO_SAVE
+)
+SAVED = "rank {} has saved experts"
+# For the check at exit, as world ranks: those that must learn of this rank's save, and those that must have saved too.
+_WATCHING_RANKS: set[int] = set()
+_AWAITED_RANKS: set[int] = set()
 # For each DDP model: the layer that keeps samples of its replicated gradients, and the sampled parameters.
 _SAMPLED: WeakKeyDictionary[nn.Module, tuple[ShardedExperts, list[nn.Parameter]]] = WeakKeyDictionary()
 
@@ -57,7 +67,7 @@ class ShardedExperts(nn.Module):
     - Call `exclude_from_ddp` on all ranks after the last change to the model.
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
       and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` is
-      refused. So is a `torch.save` on only some ranks, but by one of the next 64 calls, so not after the last call.
+      refused. A `torch.save` on only some ranks fails one of the next 64 calls, or else the job at its exit.
     - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
       ranks.
 
@@ -88,7 +98,8 @@ class ShardedExperts(nn.Module):
         self._distinct = len({*chain(*comm.allgather(self._marks()))})
         self._was_loaded = False
         self._passes = 0
-        self._saves = _Saves()
+        OUT_OF_BAND.meet(comm.allgather(OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)))
+        self._saves = _Saves(comm, count)
         if comm.size > 1:
             self.register_state_dict_post_hook(_watch_state_dict)
         self._samples: dict[int, Tensor] = {}  # of the gradients in each optimizer step, by the pass before it
@@ -164,10 +175,8 @@ class ShardedExperts(nn.Module):
             reports = self._comm.allgather((has_drifted, self._saves.has_gaps, self._saves.has_own or not self.mine))
         drifted, gaps, saved = zip(*reports, strict=True)
         if any(gaps) and not all(saved):
-            raise ArgumentError(
-                f"rank {gaps.index(True)} has saved a state_dict(), which has only its own experts, but rank "
-                f"{saved.index(False)} has saved none. {HOW_TO_SAVE}"
-            )
+            _AWAITED_RANKS.clear()  # the program has been told
+            raise ArgumentError(SAVED_ALONE.format(gaps.index(True), saved.index(False)))
         if any(drifted):
             raise ArgumentError(
                 "the ranks have drifted apart, because they have scaled the same gradients by different factors. "
@@ -220,6 +229,35 @@ class _Saves:
     has_own = False
     has_gaps = False
 
+    def __init__(self, comm: MPI.Intracomm, experts: int) -> None:
+        ranks = ranks_in(MPI.COMM_WORLD, comm)
+        self._before = ranks[comm.rank - 1]
+        self._after = ranks[(comm.rank + 1) % comm.size]
+        self._is_checked = experts >= comm.size  # a rank without experts need not save
+        _watch_exit()
+
+    def note(self, is_gap: bool) -> None:
+        """Note that an entry has been pickled."""
+        self.has_own = True
+        self.has_gaps |= is_gap
+        _WATCHING_RANKS.add(self._before)
+        if is_gap and self._is_checked:
+            _AWAITED_RANKS.add(self._after)
+
+
+@cache
+def _watch_exit() -> None:
+    before_finalize(_fail_if_saved_alone)
+
+
+def _fail_if_saved_alone() -> None:
+    """Fail the job if the next rank ends without a save, although this one has saved only its own experts."""
+    while _WATCHING_RANKS:
+        OUT_OF_BAND.announce(SAVED.format(MPI.COMM_WORLD.rank), _WATCHING_RANKS.pop())
+    while _AWAITED_RANKS:
+        if OUT_OF_BAND.has_ended_without(SAVED.format(rank := _AWAITED_RANKS.pop()), rank):
+            fail_at_exit(SAVED_ALONE.format(MPI.COMM_WORLD.rank, rank))
+
 
 class _Tag:
     """An attribute of a state dict's tensor that notes when the tensor is pickled."""
@@ -232,10 +270,9 @@ class _Tag:
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self._saves.has_own = True
         # With saves in the background, the other ranks' threads may only be late.
-        if self._is_gap and threading.current_thread() is threading.main_thread() and "torch" in _callers("save"):
-            self._saves.has_gaps = True
+        is_main = threading.current_thread() is threading.main_thread()
+        self._saves.note(self._is_gap and is_main and "torch" in _callers("save"))
         return OrderedDict, ()  # which `weights_only` accepts
 
 

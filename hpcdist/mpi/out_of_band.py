@@ -125,6 +125,7 @@ class OutOfBand:
         self._rank: int | None = None
         self._process: int | None = None  # the one that listens
         self._reached_hosts: set[str] = set()  # those on which a rank has ever replied
+        self._announced: set[str] = set()  # see `has_ended_without`
         self._diagnosing = threading.Lock()
         self._diagnosis: tuple[float, str] = (-CACHE_SECONDS, "")
 
@@ -191,6 +192,8 @@ class OutOfBand:
             case "finish":
                 finish_work()
                 RECORDER.write_in_time()
+            case "announce":
+                self._announced.add(about["event"])
             case "states":
                 peers = [self.known[rank] for rank in about["ranks"] if rank in self.known]
                 return {peer.rank: state for peer, state in self._states(peers, 2 * LIMIT).items()}
@@ -273,6 +276,22 @@ class OutOfBand:
         """Return whether the world rank `rank` is known to be still in its program."""
         peer = self.known.get(rank)
         return peer is not None and self.ask(peer, "ping")[0] in (WAITS, MUTE)
+
+    def announce(self, event: str, rank: int) -> None:
+        """Report `event` to the world rank `rank`, if that is known and still running."""
+        if peer := self.known.get(rank):
+            self.ask(peer, "announce", event=event)
+
+    def has_ended_without(self, event: str, rank: int) -> bool:
+        """Return whether `rank` ends within the watchdog's timeout, certainly without announcing `event`."""
+        peer = self.known.get(rank)
+        deadline = time.monotonic() + timeout()
+        while peer and event not in self._announced and time.monotonic() < deadline:
+            if self._has_ended(peer):
+                is_reachable = peer.space == _space() or peer.host in self._reached_hosts
+                return is_reachable and event not in self._announced
+            time.sleep(POLL_SECONDS)
+        return False
 
     def confirmed_deadlock(self) -> str:
         """Return why the main thread's wait can never end, or "" if it still may."""

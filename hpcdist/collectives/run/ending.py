@@ -6,23 +6,19 @@ This adds no collective: the other ranks may be anywhere, and may never start th
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import logging
 import os
-from collections.abc import Callable, Sequence
-from functools import cache, partial
+from collections.abc import Sequence
+from functools import cache
 from time import monotonic
-
-from mpi4py import MPI
 
 from hpcdist.collectives.run.lifecycle import Bound, in_flight
 from hpcdist.collectives.run.progress_thread import PROGRESS
 from hpcdist.errors import FATAL, HUNG
-from hpcdist.mpi.comm_cache import CommCache
 from hpcdist.mpi.failures import survives
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.mpi.world import abort_job
+from hpcdist.mpi.world import abort_job, before_finalize
 from hpcdist.util import call_thread, watchdog
 from hpcdist.util.backoff import Backoff
 
@@ -31,21 +27,15 @@ logger = logging.getLogger(__name__)
 SLOWEST_TRANSFER = 1e7  # bytes/s
 ADVICE = "Call wait() on each started plan, and step() after ready(), before the program ends."
 
-_AT_FINALIZE: CommCache[Callable[[], None]] = CommCache(lambda function: function())
-
 
 @cache
 def complete_runs_at_exit() -> None:
     """Install the handlers for the end of this process."""
-    end = partial(_end, os.getpid())
-    atexit.register(end)
-    _AT_FINALIZE.store(MPI.COMM_SELF, end)  # a call of MPI.Finalize frees this communicator first
+    before_finalize(_end)
 
 
-def _end(process: int) -> None:
-    if process != os.getpid() or MPI.Is_finalized():  # a forked child must not use MPI
-        return
-    PROGRESS.end(process)
+def _end() -> None:
+    PROGRESS.end(os.getpid())
     try:
         _complete_runs()
     finally:  # also after Ctrl-C
