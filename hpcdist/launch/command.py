@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from hpcdist.launch import foreground, standard_input, supervisor, torch_variables, ucx
-from hpcdist.launch.launcher import environment, find, launch, own_memory, with_interpreter
+from hpcdist.launch.launcher import environment, find, launch, own_memory, require_one_program, with_interpreter
 from hpcdist.launch.restarts.options import restart_options, settings_from
 from hpcdist.util.job_record import own_job
 from hpcdist.util.launcher_variables import TORCH_NAMES, is_interactive_step, rank_variable, variables_of_step
@@ -105,14 +105,15 @@ def run(
     launcher = find(mpirun)
     cores = len(os.sched_getaffinity(0))
     root = os.geteuid() == 0
-    is_one_program = not command[0].startswith("-") and ":" not in command  # without mpirun's own syntax
+    if survive:
+        require_one_program(command)
     command = tuple(torch_variables.with_rank(command))
     if not dry_run and stdin is None:
         command = tuple(standard_input.with_default_input(command))
     elif not dry_run and stdin and standard_input.can_reopen():
         command, stdin = tuple(standard_input.reading_on_rank_0(command)), False
     endings = None
-    if survive and launcher.maker == "Open MPI" and is_one_program and not dry_run:
+    if survive and launcher.maker == "Open MPI" and not dry_run:
         endings = tempfile.NamedTemporaryFile(prefix="hpcdist-endings-")  # noqa: SIM115
         click.get_current_context().call_on_close(endings.close)
         command = tuple(supervisor.observed(command, endings.name))

@@ -80,6 +80,15 @@ def launch(
     return [launcher.executable, *options, "-n", str(ranks), *command], variables
 
 
+def require_one_program(command: Sequence[str]) -> None:
+    """Raise `UsageError` if a command for `--survive` has mpirun's own syntax, which hides the ranks' programs."""
+    if command[0].startswith("-") or ":" in command:
+        raise click.UsageError(
+            "--survive could not notice that all ranks were killed if the command has options for mpirun or a `:`; "
+            "set the options through the environment, as in OMPI_MCA_name=value, and start one program"
+        )
+
+
 def with_interpreter(command: tuple[str, ...], python: str) -> tuple[str, ...]:
     """Put `python` before a command that begins with a Python script that is not executable, as torchrun does."""
     program = command[0] if command else ""

@@ -51,17 +51,32 @@ def with_default_input(command: Sequence[str]) -> Sequence[str]:
 
 
 def without_input(command: Sequence[str], advice: str) -> Sequence[str]:
-    """Return `command`, wrapped so that rank 0 fails to read its input if the standard input may hold data."""
+    """Return `command`, wrapped so that rank 0 fails to read its input if the standard input may hold data.
+
+    Raises:
+        click.UsageError: If the command begins with options for mpirun, and would find no data in a file or pipe.
+    """
     if _is_empty():
         return command
-    has_options = command[0].startswith("-")  # for mpirun, so the program's position is unknown
-    if _events() and not os.isatty(0):
+    has_data = _events() and not os.isatty(0)
+    if has_data or stat.S_ISFIFO(os.fstat(0).st_mode):
+        _require_no_options(command)
+    if has_data:
         logger.warning(
-            "hpcdist run: the standard input is not passed on, so %s; %s, or give --no-stdin for an empty input",
-            "the program finds no data there" if has_options else "the program fails if it reads its input",
+            "hpcdist run: the standard input is not passed on, so the program fails if it reads its input; %s, or give "
+            "--no-stdin for an empty input",
             advice,
         )
-    return command if has_options else [*shell(), "-c", UNREADABLE_ON_RANK_0, "sh", *command]
+    return command if command[0].startswith("-") else [*shell(), "-c", UNREADABLE_ON_RANK_0, "sh", *command]
+
+
+def _require_no_options(command: Sequence[str]) -> None:
+    """Refuse a command that begins with options for mpirun, because the program's position is then unknown."""
+    if command[0].startswith("-"):
+        raise click.UsageError(
+            f"the standard input cannot be passed to a command that begins with mpirun's option {command[0]}; set that "
+            "through the environment, let the program open a file, or give --no-stdin"
+        )
 
 
 def _is_empty() -> bool:
@@ -96,11 +111,7 @@ def reading_on_rank_0(command: Sequence[str]) -> list[str]:
     Raises:
         click.UsageError: If the command begins with options for mpirun.
     """
-    if command[0].startswith("-"):
-        raise click.UsageError(
-            f"the standard input cannot be passed to a command that begins with mpirun's option {command[0]}; set that "
-            "through the environment, let the program open a file, or give --no-stdin"
-        )
+    _require_no_options(command)
     kept = os.dup(0)
     os.set_inheritable(kept, True)
     return [*shell(), "-c", REDIRECT_RANK_0, f"/proc/{os.getpid()}/fd/{kept}", *command]

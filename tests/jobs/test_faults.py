@@ -93,6 +93,20 @@ def test_run_consumes_stdin_only_with_the_stdin_option(tmp_path):
         assert (tmp_path / "rest").read_text() == ("two\n" if options else "\n")
 
 
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("{} -n 1 --survive --no-stdin -- --tag-output true", "could not notice that all ranks were killed"),
+        ("{} -n 1 --survive --no-stdin -- true : -n 1 true", "could not notice that all ranks were killed"),
+        ("echo 1 | {{ {} -n 1 -- --tag-output cat; exit $?; }}", "the standard input cannot be passed"),
+    ],
+)
+def test_run_refuses_mpiruns_syntax_where_it_would_hide_a_loss(tmp_path, command, said):
+    done = called("sh", "-c", command.format(f"{sys.executable} -m hpcdist run"), folder=tmp_path)
+    assert done.returncode == 2
+    assert said in done.stderr
+
+
 @pytest.mark.parametrize("verb", [["doctor"], ["train"], ["sweep"]], ids=lambda verb: verb[0])
 def test_missing_mpi_library_gives_a_one_line_error(tmp_path, verb):
     nowhere = {**os.environ, "MPI4PY_LIBMPI": str(Path(tmp_path, "libmpi.so"))}

@@ -7,13 +7,15 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
 import click
 
-from hpcdist.launch.launcher import SURVIVE, Launcher, environment, find
+from hpcdist.launch import supervisor
+from hpcdist.launch.launcher import SURVIVE, Launcher, environment, find, require_one_program
 from hpcdist.tools.cluster import hosts, namespaces, plan, slurm
 from hpcdist.tools.cluster.state import Cluster, StateError
 from hpcdist.util import slow_motion
@@ -87,8 +89,14 @@ def run(
         for name in used:
             cluster.network.host(name)  # raises
     _require_hosts_up(cluster, used)
-    argv = mpirun(cluster, _open_mpi(mpirun_path).path, slots, command, order, survive)
-    code = _wait(_start_on_head(cluster, argv))
+    with tempfile.NamedTemporaryFile(prefix="endings-", dir=cluster.folder) as endings:
+        if survive:
+            require_one_program(command)
+            command = supervisor.observed(command, endings.name)
+        argv = mpirun(cluster, _open_mpi(mpirun_path).path, slots, command, order, survive)
+        code = _wait(_start_on_head(cluster, argv))
+        if survive and not code:
+            code = supervisor.code_of_endings(endings.read())
     dead = [name for name in dict.fromkeys(used) if not cluster.hosts[name].alive()]
     if dead:  # Open MPI's mpirun may exit with 0 after it has lost a host
         click.echo(f"Error: {', '.join(dead)} died during the job; mpirun exited with {code}", err=True)

@@ -270,6 +270,13 @@ def test_ranks_tolerate_the_failure_of_a_remote_rank_that_some_never_contacted(f
     assert sorted(done.stdout.split("\n"))[1:] == [f"{rank} {left}" for rank in left], done.stderr
 
 
+def test_a_fault_tolerant_job_fails_only_if_all_ranks_are_killed(four):
+    assert hpcdist("run", "-n", "2", "--survive", "--", "true", check=False).returncode == 0
+    done = hpcdist("run", "-n", "2", "--survive", "--", "sh", "-c", "kill -KILL $$", check=False)
+    assert done.returncode == 137
+    assert "all ranks were killed" in done.stderr
+
+
 def test_job_returns_the_exit_code_of_its_ranks(four):
     assert hpcdist("run", "-n", "2", "--", "sh", "-c", "exit 3", check=False).returncode == 3
 
