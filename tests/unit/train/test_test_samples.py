@@ -160,7 +160,8 @@ def test_a_supplied_test_set_may_have_duplicates():
     x = np.random.default_rng(0).integers(2, size=(600, 8))
     np.savez("discrete", x_train=x[:500], y_train=x[:500, 0], x_test=x[500:], y_test=x[500:, 0])
     for name in ("some", "discrete"):
-        hpcdist(f"{TRAIN} {name}.npz --out {name}")
+        said = " ".join(hpcdist(f"{TRAIN} {name}.npz --out {name}").split())
+        assert ("over a tenth of the test samples" in said) == (name == "some")
 
 
 @pytest.mark.parametrize("split", ["test", "validation"])
