@@ -23,7 +23,7 @@ from hpcdist.train.output.log import Row, Scores
 from hpcdist.train.output.record import FinalResult, RecordWriter
 from hpcdist.train.output.results import LOG, Results
 from hpcdist.train.resuming.situation import Finished, Start
-from hpcdist.train.saving.best import BestCheckpoint
+from hpcdist.train.saving.best import BestCheckpoint, Rescored
 from hpcdist.train.saving.saver import Saver, ShadowSaver, open_store
 from hpcdist.train.saving.state import model_metadata
 from hpcdist.train.settings.config import Config
@@ -59,6 +59,7 @@ class Reporter:
         stop: This rank's stop request.
         observation: The network of all ranks of the run.
         figures: Gets the functions that draw on rank 0, for the caller to run after the last collective.
+        rescored: See `BestCheckpoint`.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Reporter:
         stop: StopRequest,
         observation: Observation,
         figures: list[Callable[[], None]],
+        rescored: Rescored,
     ) -> None:
         comm, config = state.comm, state.config
         self.figures = figures
@@ -97,7 +99,7 @@ class Reporter:
             visibility.require([comm.size - 1], "with --shadow the last rank writes checkpoints")
         elif not self.is_finished:
             self._store.check_writers(lambda: checkpoint_state.per_rank_state() | checkpoint_state.shards())
-        self._best = BestCheckpoint(state, checkpoint_state, fence, only_reports=start.finished is not None)
+        self._best = BestCheckpoint(state, checkpoint_state, fence, start.finished is not None, rescored)
         self._results = on_all(comm, lambda: self._open_results(settings, fence, record, console) if record else None)
         self.saver = (ShadowSaver if has_shadow else Saver)(state, checkpoint_state, self._store, copies, self._results)
         if self._best.warning:

@@ -27,6 +27,14 @@ from hpcdist.util.user_code import names_code
 SCORING_CODE = ("model", "loss", "collate", "eval_collate", "metric")
 ONLY_LATER = "only later evaluations compete"
 
+Rescored = Mapping[Path, Mapping[str, Scores]]  # by checkpoint and split
+
+
+def has_other_code(stored: Checkpoint, code: Mapping[str, str]) -> bool:
+    """Return whether `stored` was scored by other code than that with the digests `code`."""
+    before = stored.metadata.get(PROVENANCE, {}).get("code", code)
+    return any(before.get(name) != code.get(name) for name in SCORING_CODE)
+
 
 class BestCheckpoint:
     """Saves the run's state to `best/` whenever an evaluation beats all earlier ones. All methods are collective.
@@ -36,14 +44,17 @@ class BestCheckpoint:
         checkpoint_state: What a checkpoint stores of it.
         fence: This job's ownership of the checkpoint directory. A job that has lost it leaves `best/` alone.
         only_reports: Whether the run is complete, so that `best/` stays as it is.
+        rescored: The present code's scores of a best checkpoint that other code has scored.
 
     Attributes:
         is_wanted: Whether the run keeps such a checkpoint.
         record: The step, criterion and scores of the best checkpoint, or None.
-        warning: Why an earlier best checkpoint was moved aside or may not be comparable, or "".
+        warning: Why an earlier best checkpoint was moved aside or scored again, or "".
     """
 
-    def __init__(self, state: RunState, checkpoint_state: CheckpointState, fence: Fence, only_reports: bool) -> None:
+    def __init__(
+        self, state: RunState, checkpoint_state: CheckpointState, fence: Fence, only_reports: bool, rescored: Rescored
+    ) -> None:
         self._fence = fence
         self._comm = state.comm
         self._code = state.provenance["code"]
@@ -54,12 +65,12 @@ class BestCheckpoint:
         self._sign = -1 if self._field == "loss" or config.minimize else 1
         function = f" {config.metric.rpartition(':')[2]}" if self._field == "metric" else ""
         self._criterion = f"{'highest' if self._sign > 0 else 'lowest'} {VALIDATION} {self._field}{function}"
-        self.record, self.warning = on_root(state.comm, lambda: self._take_over(state, only_reports))
+        self.record, self.warning = on_root(state.comm, lambda: self._take_over(state, only_reports, rescored))
         if self.is_wanted and not only_reports and any(topology_of(state.comm)):
             with self._store() as store:
                 store.check_writers(checkpoint_state.shards)
 
-    def _take_over(self, state: RunState, only_reports: bool) -> tuple[dict[str, Any] | None, str]:
+    def _take_over(self, state: RunState, only_reports: bool, rescored: Rescored) -> tuple[dict[str, Any] | None, str]:
         """Return the record of the stored best checkpoint, or move that aside and say why it does not count."""
         stored, damaged = newest_to_resume(self._directory)
         if stored is None or BEST not in stored.metadata:
@@ -69,27 +80,26 @@ class BestCheckpoint:
         if not self.is_wanted:
             return None, ""
         reason = self._why_incomparable(stored, state)
+        if (
+            not reason
+            and has_other_code(stored, self._code)
+            and not math.isfinite(self._value(rescored.get(stored.path)))
+        ):
+            reason = "was scored before the code was edited, and cannot be scored again"
         if reason:
             return (
                 None,
                 f"warning: {stored.path} {reason}; it was moved to {self._move_aside(stored)}, and {ONLY_LATER}",
             )
-        if not self._has_other_code(stored):
+        if not has_other_code(stored, self._code):
             return stored.metadata[BEST], ""
-        return stored.metadata[BEST], (
-            f"warning: {stored.path} was scored before the code was edited, and stays the best until that score is "
-            f"beaten; if the edit changes the scores, rename {self._directory} and resume"
-        )
+        return self._record_of(stored.step, rescored[stored.path]), f"{stored.path} was scored again by the edited code"
 
     def _move_aside(self, stored: Checkpoint) -> Path:
         folder = next(path for number in count(1) if not exists(path := self._directory / f"{PREVIOUS}{number}"))
         make_folder(folder)
         patiently(lambda: committed(folder) or stored.path.rename(folder / stored.path.name))
         return folder
-
-    def _has_other_code(self, stored: Checkpoint) -> bool:
-        before = stored.metadata.get(PROVENANCE, {}).get("code", self._code)
-        return any(before.get(name) != self._code.get(name) for name in SCORING_CODE)
 
     def _why_incomparable(self, stored: Checkpoint, state: RunState) -> str:
         now = state.provenance
@@ -115,23 +125,29 @@ class BestCheckpoint:
         self, step: int, scores: Mapping[str, Scores], state: Callable[[], tuple[Mapping[str, Any], dict[str, Any]]]
     ) -> None:
         """Save the arrays and metadata that `state` returns if the `scores` after `step` are the best yet."""
-        value = getattr(scores[VALIDATION], self._field) if self.is_wanted else math.nan
+        value = self._value(scores)
         if not math.isfinite(value):
             return
         if self.record and self._sign * value <= self._sign * self.record["value"]:
             return
+        record = self._record_of(step, scores)
+        arrays, metadata = state()
+        with self._store() as store:
+            on_root(self._comm, lambda: self._remove_from(store.fence, step))
+            store.save(step, arrays, metadata | {BEST: record})
+        self.record = record
+
+    def _value(self, scores: Mapping[str, Scores] | None) -> float:
+        return getattr(scores[VALIDATION], self._field) if scores and self.is_wanted else math.nan
+
+    def _record_of(self, step: int, scores: Mapping[str, Scores]) -> dict[str, Any]:
         results = {
             f"{split}_{name}": number
             for split, each in scores.items()
             for name, number in each._asdict().items()
             if number is not None and math.isfinite(number)
         }
-        record = {"step": step, "criterion": self._criterion, "value": value, **results}
-        arrays, metadata = state()
-        with self._store() as store:
-            on_root(self._comm, lambda: self._remove_from(store.fence, step))
-            store.save(step, arrays, metadata | {BEST: record})
-        self.record = record
+        return {"step": step, "criterion": self._criterion, "value": self._value(scores), **results}
 
     @contextmanager
     def _store(self) -> Iterator[Store]:
@@ -157,7 +173,7 @@ class BestCheckpoint:
     def _remove_from(self, fence: Fence, step: int) -> None:
         """Remove a worse checkpoint that a killed launch saved at this step or later, since a store cannot go back."""
         stored, _ = newest_to_resume(self._directory)
-        if stored and self._has_other_code(stored):  # its score may have been on another scale, so it is kept
+        if stored and has_other_code(stored, self._code):  # the edit may be undone, so it is kept
             self._move_aside(stored)
         discard(fence, [path for path in committed(self._directory) if step_of(path.name) >= step])
 

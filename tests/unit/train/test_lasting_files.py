@@ -1,5 +1,6 @@
 """What happens to a run's checkpoints and its best/ after an edit, a purge by age, or a new run in its folder."""
 
+import json
 import os
 import time
 from pathlib import Path
@@ -45,11 +46,25 @@ def step_in(folder):
 def test_an_edit_keeps_the_best_checkpoint_even_when_its_score_is_beaten():
     train("--epochs 5")
     Path("mine.py").write_text(f"{CODE}\ndef unused(): pass\n")
-    assert "was scored before the code was edited" in train("--epochs 6 --resume auto")
+    assert "was scored again by the edited code" in train("--epochs 6 --resume auto")
     assert step_in("run/best") == 3
-    Path("mine.py").write_text(CODE.replace("(error**2)", "(error**2 / 1e6)"))
+    Path("mine.py").write_text(CODE.replace("(error**2)", "((error - 1) ** 2)"))
     train("--epochs 7 --resume auto")
     assert (step_in("run/best"), step_in("run/best/previous-1")) == (7, 3)
+
+
+@pytest.mark.parametrize(("loss", "best"), [("(error**2 / 1e6)", 3), ("((error - 1) ** 2 + 100)", 7)])
+@pytest.mark.parametrize("is_one_instance", [False, True])
+def test_the_best_checkpoint_competes_with_its_score_under_the_edited_code(loss, best, is_one_instance):
+    code = CODE + is_one_instance * "\nLINE = Line()\nLine = lambda: LINE\n"
+    Path("mine.py").write_text(code)
+    train("--epochs 5")
+    Path("mine.py").write_text(code.replace("(error**2)", loss))
+    train("--epochs 7 --resume auto")
+    train("--epochs 7 --out whole")
+    found, expected = (json.loads(Path(out, "summary.json").read_text()) for out in ("run", "whole"))
+    assert step_in("run/best") == best
+    assert (found["best"], found["test_loss"]) == (expected["best"], expected["test_loss"])
 
 
 def test_an_old_best_checkpoint_is_reported_once_and_keeps_its_date():
