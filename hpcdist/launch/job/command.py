@@ -74,6 +74,7 @@ def job(role: str | None, once: bool, print_launcher: bool, dry_run: bool, **opt
 
     The ranks follow the allocation: the tasks that it asks for, or else one per GPU, or else one per node. Each
     decision is printed with its override. The variable LAUNCH replaces the launcher, and OUT the output folder.
+    With --restarts, the variables RESTARTS, SPARES, MIN_HOSTS, REPLICA and HOST_TIMEOUT apply; see docs/failures.md.
 
     SIGUSR1 is passed on to the ranks. A program that then saves and exits with code 85 has stopped with a checkpoint.
     hpcdist train gets an output folder, --resume auto and, in a job with GPUs, --device cuda.

@@ -42,6 +42,7 @@ class Run:
     each rank. Functions in a state dict are not saved, so the script must assign the same ones before the loop. A
     stored part that a launch leaves out is carried into the later checkpoints. An optimizer keeps the script's rate
     until the loop begins, so a schedule that is created after the run may read its base rate.
+    A resume also restores the modules' training modes, and the loop's changes to `requires_grad`.
 
     The run seeds the generators for each epoch, step and batch, also in data workers. After each seeding, cuDNN
     rebuilds the dropout state of an LSTM or a GRU, which waits for the GPU.
