@@ -1,9 +1,11 @@
 """A launch that differs from the stored run: another number of ranks, fewer epochs, or another rate."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 from mpi4py import MPI
-from support.run_cases import finished, stopped
+from support.run_cases import assert_exact, finished, stopped
 from support.train_folders import shared
 
 import hpcdist
@@ -100,12 +102,13 @@ def test_another_number_of_ranks_checks_the_split_but_not_what_depends_on_the_ra
     def train(folder, tick, comm=COMM):
         order = comm.bcast(np.random.default_rng(seed).permutation(200))
         bounds = np.linspace(0, 100, comm.size + 1)
+        mean = comm.allreduce(np.linspace(0, 1, 60)[comm.rank :: comm.size].sum(keepdims=True)) + 1e-15 * comm.size
         own = np.random.default_rng([comm.rank, comm.size]).random(50) + (np.arange(50) < comm.rank)
         w = np.zeros(1)
         run = Run(folder, comm=comm, w=w)
         for _ in run.epochs(1):
             for i, _ in run.enumerate(range(4)):
-                w += order[i] + bounds[1] + comm.allreduce(own[i])
+                w += order[i] + bounds[1] + mean + comm.allreduce(own[i])
                 tick(run)
         return run.step
 
@@ -138,9 +141,9 @@ def test_another_number_of_ranks_checks_what_the_top_of_the_epoch_computes(share
     on_fewer(resume)
 
 
-def descend(folder, tick, epochs=3, rate=0.5, batches=2, **options):
+def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, **options):
     weights = {"w": np.zeros(1)}
-    with hpcdist.DistributedOptimizer(COMM, weights, "sgd", rate) as optimizer:
+    with hpcdist.DistributedOptimizer(COMM, weights, "sgd", rate, clip=clip) as optimizer:
         run = Run(folder, optimizer=optimizer, **options)
         for _ in [0] if epochs is None else run.epochs(epochs):
             for _ in run.enumerate(range(batches)):
@@ -153,7 +156,8 @@ def descend(folder, tick, epochs=3, rate=0.5, batches=2, **options):
     ("first", "other", "cause", "name"),
     [
         ({}, {"epochs": 2}, "ends before epoch 2", "length"),
-        ({}, {"rate": 0.25}, r"learning_rate of optimizer to \[0.25\], but the run had \[0.5\]", "schedule"),
+        ({}, {"rate": 0.25}, r"learning_rate of optimizer to 0.25, but the run had 0.5", "schedule"),
+        ({}, {"clip": 9.0}, "clip of optimizer", "schedule"),
         ({"epochs": None, "batches": 6}, {"batches": 4}, "has 4 batches, but the run had 6", "length"),
         ({"epochs": None, "batches": 6}, {"rate": 1}, "learning_rate", "schedule"),
     ],
@@ -190,3 +194,97 @@ def test_a_script_with_two_stages_in_one_folder_skips_both(shared):
         return w.item()
 
     assert stages() == stages() == 6
+
+
+@pytest.mark.parametrize("is_variable", [False, True])
+def test_a_best_score_that_only_rank_0_keeps_allows_another_number_of_ranks(shared, is_variable):
+    def train(folder, tick, comm=COMM):
+        w = np.zeros(1)
+        run = Run(folder, comm=comm, w=w, values={"top": 0.0})
+        best = run.restored("best", 0.0)
+        for _ in run.epochs(3):
+            for _ in run.enumerate(hpcdist.DistributedSampler(comm, 20, batch=10)):
+                w += 1
+                tick(run)
+            if comm.rank == 0 and is_variable and w[0] > best:
+                best = w[0]
+                np.save(folder / "best", w)
+            if comm.rank == 0 and not is_variable and w[0] > run.values.top:
+                run.values.top = w[0]
+                np.save(folder / "best", w)
+        return w.item()
+
+    def resume(comm):
+        assert finished(train, shared, comm=comm) == 6
+
+    stopped(train, shared, 3, COMM)
+    stopped(train, shared, 5, COMM)
+    on_fewer(resume)
+
+
+@pytest.mark.parametrize("seed", [0, None])
+def test_a_finished_run_is_not_scored_on_another_split(shared, seed):
+    def train():
+        order = COMM.bcast(np.random.default_rng(seed).permutation(200))
+        seen = np.zeros(200)
+        run = Run(shared, seen=seen)
+        for i, _ in run.enumerate(range(4)):
+            seen[order[i]] += 1
+        return seen[order[4:]].sum()
+
+    assert train() == 0
+    with pytest.raises(ArgumentError, match="without a seed: order") if seed is None else nullcontext():
+        assert train() == 0
+
+
+def test_a_longer_loader_on_another_number_of_ranks_is_not_skipped(shared):
+    def train(comm, batches):
+        w = np.zeros(1)
+        run = Run(shared, comm=comm, w=w)
+        for _, x in run.enumerate([1.0] * batches):
+            w += x
+        return w.item()
+
+    def resume(comm):
+        assert train(comm, 5) == 5
+        with pytest.raises(ArgumentError, match=f"can be extended only on {COMM.size} ranks"):
+            train(comm, 50)
+
+    train(COMM, 5)
+    on_fewer(resume)
+
+
+def test_gradients_that_each_step_writes_anew_do_not_stop_a_resume(shared):
+    def train(folder, tick):
+        w, flat, gradients = np.zeros(4), np.zeros(4), {}
+        of_weights, of_bias = flat[:3], flat[3:]
+        run = Run(folder, w=w)
+        for _ in run.epochs(2):
+            for i, _ in run.enumerate(range(4)):
+                of_weights[:] = w[:3] + i
+                of_bias[:] = 1
+                gradients["w"] = w / 2
+                w -= flat + sum(gradients.values())
+                tick(run)
+        return w.tolist()
+
+    assert_exact(train, shared, COMM)
+
+
+@pytest.mark.parametrize("name", ["flat", "sums"])
+def test_gradients_that_a_step_writes_only_in_part_stop_a_resume(shared, name):
+    def train(folder, tick):
+        w, flat, sums = np.zeros(4), np.zeros(4), {}
+        of_weights, of_bias = flat[:3], flat[3:]
+        run = Run(folder, w=w, harmless={"flat", "of_weights", "of_bias", "sums"} - {name})
+        for _ in run.epochs(2):
+            for i, _ in run.enumerate(range(4)):
+                of_weights[:] = w[:3] + i
+                of_bias += 1
+                sums["w"] = sums.get("w", 0) + 1
+                w -= flat + sums["w"]
+                tick(run)
+
+    stopped(train, shared, 2, COMM)
+    with pytest.raises(ArgumentError, match=f"{name} would be reset"):
+        finished(train, shared)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from numbers import Real
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,7 @@ from mpi4py import MPI
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on
 from hpcdist.sgd.loop.batches import BatchSource, Epoch, source_of
+from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Absent, Part, ValuesPart, named_objects, part_of
 from hpcdist.sgd.loop.private_names import check_private_names
 from hpcdist.sgd.loop.seeds import is_generator
@@ -22,6 +23,8 @@ from hpcdist.sgd.optimizer import DistributedOptimizer
 if TYPE_CHECKING:
     from hpcdist.sgd.loop.torch_loader import Loaders
     from hpcdist.sgd.loop.torch_step import StepState
+
+OVERRIDDEN = ("momentum", "nesterov", "betas", "eps")  # of PyTorch's optimizers
 
 
 class RunContents:
@@ -91,11 +94,29 @@ class RunContents:
 
         return put_back
 
-    def scripts_settings(self) -> dict[str, list[float]]:
-        """Return the optimizers' rates and decays as the script has given them, by their names in a message."""
+    def scripts_settings(self) -> dict[str, str]:
+        """Return the optimizers' settings as the script has given them, as texts by their descriptions."""
         own = ((name, part.given) for name, part in self.parts.items() if isinstance(part.given, DistributedOptimizer))
-        rates = {f"learning_rate of {name}": [float(optimizer._peak_rate)] for name, optimizer in own}
-        return rates | (self.torch.settings if self.torch else {})
+        settings = {f"{key} of {name}": value for name, optimizer in own for key, value in optimizer._method.items()}
+        settings |= self.torch.settings if self.torch else {}
+        return {setting: str(value) for setting, value in settings.items()} | self.overridden_settings()
+
+    def overridden_settings(self) -> dict[str, str]:
+        """Return those `scripts_settings` that a restore replaces, even if the script has edited them."""
+        optimizers = self.torch.optimizers.items() if self.torch else ()
+        defaults = {name: getattr(optimizer, "defaults", {}) for name, optimizer in optimizers}
+        return {
+            f"{key} of {name}": str(each[key]) for name, each in defaults.items() for key in OVERRIDDEN if key in each
+        }
+
+    @diagnostic("the data sets", set)
+    def subsets_among(self, objects: Iterable[Any]) -> set[tuple[int, str]]:
+        """Return the `BatchSource.split` of all of PyTorch's data sets and loaders among `objects`."""
+        if not self.torch:
+            return set()
+        from hpcdist.sgd.loop.torch_loader import subsets_in
+
+        return {subset for each in objects for subset in subsets_in(each)}
 
     def updates(self) -> int:
         """Return the number of steps that the optimizers have taken."""

@@ -80,6 +80,7 @@ class Flow:
         reads: If `places` are variables that do not exist yet, this collects those that may be read while unassigned.
         companions: The names that a branch on the value assigns together with it.
         counting_loop: The `for` statement that assigns the value in each pass, if it is a count.
+        tiles: For an array, the views that cover it. Once all of them are overwritten, so is the array.
     """
 
     frames: Mapping[CodeType, Mapping[str, Any]]
@@ -92,6 +93,7 @@ class Flow:
     reads: set[str] | None = None
     companions: set[str] = field(default_factory=set)
     counting_loop: ast.For | None = None
+    tiles: Mapping[Place, Lost] = field(default_factory=dict)
 
     def matters(self) -> bool:
         """Return whether the value can change a result. Without the source, it cannot be shown to."""
@@ -122,7 +124,8 @@ class Flow:
             case ast.AnnAssign(target, _, ast.expr() as value):
                 self._assign(target, self._value(value, scope), scope, value)
             case ast.AugAssign(target, _, value):
-                self._change(target, self._value(value, scope), scope)
+                index = getattr(target, "slice", None)
+                self._change(target, self._value(value, scope) | self._value(index, scope), scope)
             case ast.Expr(value):
                 self._value(value, scope, is_statement=True)
             case ast.Return(value):
@@ -212,7 +215,8 @@ class Flow:
         for each in getattr(target, "elts", ()):
             self._set(each, lost, scope)
         if place := _place(target):
-            scope.lost = {each for each in scope.lost if each[: len(place)] != place}
+            covered = {whole for whole, views in self.tiles.items() if views & scope.lost == {place} and not lost}
+            scope.lost = {each for each in scope.lost - covered if each[: len(place)] != place}
             scope.lost |= {(*place, *keys)[:DEPTH] for keys in lost}
 
     def _change(self, target: ast.expr, lost: Lost, scope: _Scope) -> None:
@@ -287,7 +291,10 @@ class Flow:
             outputs += node.args[OUTPUTS[name] :][:1]
         given = [*node.args, *(each.value for each in node.keywords)]
         inputs = [each for each in given if each not in outputs and self._value(each, scope)]
-        is_own_lost = bool(self._value(owner if name in ("state_dict", "items", "values") else node.func, scope))
+        source = owner if name in ("state_dict", "items", "values", "keys", "copy") else node.func
+        if owner and node.args and name in ("get", "pop", "setdefault"):
+            source = ast.Subscript(owner, node.args[0])
+        is_own_lost = bool(self._value(source, scope))
         lost: Lost = {()} if inputs or is_own_lost else set()
         if name in ACTIONS and (lost or scope.tests):
             raise _Reached

@@ -17,6 +17,8 @@ from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_fram
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
 RESET = "let a resume reset {} instead"
+VALUES = "differing values"
+VARIABLES = "differing variables"
 
 _digest = diagnostic("a value", str)(fingerprint)
 
@@ -56,6 +58,8 @@ class Losses:
         self._unsaved = [name for name in record.get("unsaved", ()) if not variables.is_harmless(name)]
         self._has_verdicts = "blocking" in record
         self._asked: set[VariableKey] = set()
+        self._were_differing = {(kind, name) for kind in (VALUES, VARIABLES) for name in record.get(kind, ())}
+        self._first_values: dict[str, str] = {}  # digests, from the beginning of the loop
         self._holders: dict[str, int] = {}
         self._held: dict[int, str] = {}
         self._code: CodeType | None = None
@@ -131,6 +135,7 @@ class Losses:
         self._held = {
             id(each): name for name in plain for each in (plain[name], *(items_of(plain[name]) or {}).values())
         }
+        self._first_values = {name: _digest(value) for name, value in parts["values"].given.items()}
         self._code = loop_frame().f_code
         self._holders = holders_of(self._held)
 
@@ -171,17 +176,24 @@ class Losses:
             record["blocking after the loop"] = sorted({key.name for _, _, each in by_rank for key in each})
         return record
 
-    def differing(self, values: Mapping[str, Any], kept: Mapping[str, Any]) -> dict[str, list[str]]:
-        """Return rank 0's metadata on the `values` and the `kept` variables that differ between the ranks."""
-        digests = {
-            ("differing values", name): _digest(value) for name, value in values.items() if isinstance(name, str)
-        }
-        digests |= {("differing variables", key.name): _digest(kept.get(str(key))) for key in self._blocking}
-        by_rank = self._comm.gather(digests) or []
+    def differing(
+        self, values: Mapping[str, Any], kept: Mapping[str, Any], changed: Collection[str]
+    ) -> dict[str, list[str]]:
+        """Return rank 0's metadata on the `values` and the `kept` variables of which each rank has its own.
+
+        That excludes what only rank 0 changes, such as a best score. `changed` names this rank's changed variables.
+        """
+        digests = {(VALUES, name): _digest(value) for name, value in values.items() if isinstance(name, str)}
+        moved = {key for key, digest in digests.items() if digest != self._first_values.get(key[1])}
+        digests |= {(VARIABLES, key.name): _digest(kept.get(str(key))) for key in self._blocking}
+        moved.update((VARIABLES, name) for name in changed)
+        others = (self._comm.gather((digests, moved)) or [])[1:]
         record: dict[str, list[str]] = {}
-        for kind, name in digests:
-            if any(each.get((kind, name)) != digests[kind, name] for each in by_rank):
-                record.setdefault(kind, []).append(name)
+        for key in digests:
+            is_from_start = not self._has_verdicts and key not in moved
+            is_own = is_from_start or key in self._were_differing or any(key in each for _, each in others)
+            if is_own and any(each.get(key) != digests[key] for each, _ in others):
+                record.setdefault(key[0], []).append(key[1])
         return record
 
     def _warn(self, names: list[str], blocking: dict[VariableKey, str]) -> None:

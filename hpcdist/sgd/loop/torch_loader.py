@@ -143,8 +143,11 @@ def _problem_of_drawing(iterator: Any, parts: Collection[Any]) -> str | None:
 
 
 @diagnostic("the split of the data set", list)
-def _split_of(loader: data.DataLoader) -> list[tuple[int, str]]:
-    return [*islice(_subsets(loader.dataset), MOST_SUBSETS)]
+def subsets_in(value: Any) -> list[tuple[int, str]]:
+    """Return the `BatchSource.split` of a loader or a data set, and nothing for any other object."""
+    if not issubclass(type(value), (data.DataLoader, data.Dataset)):  # `isinstance` would wake a lazy object
+        return []
+    return [*islice(_subsets(value.dataset if isinstance(value, data.DataLoader) else value), MOST_SUBSETS)]
 
 
 def _subsets(dataset: Any, depth: int = 4) -> Iterator[tuple[int, str]]:
@@ -165,7 +168,7 @@ class Streamed(BatchSource):
 
     def split(self) -> list[tuple[int, str]]:
         """See `BatchSource`."""
-        return _split_of(self._loader)
+        return subsets_in(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         """See `BatchSource`."""
@@ -199,7 +202,7 @@ class _Loaded(BatchSource):
         self._requests = requests
 
     def split(self) -> list[tuple[int, str]]:
-        return _split_of(self._loader)
+        return subsets_in(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         return self._order.mark(upcoming)

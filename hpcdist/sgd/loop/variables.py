@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
-from itertools import chain, islice
+from itertools import chain, combinations, islice
 from numbers import Number
 from operator import attrgetter
 from pathlib import Path
@@ -84,6 +84,7 @@ class _Sample(NamedTuple):
     digest: str
     version: int = 0
     suffix: str = ""  # of its variable's key in `array_samples`
+    is_float: bool = False
 
 
 class Variables:
@@ -350,13 +351,18 @@ class Variables:
         return [name for name in names if name in self._values and matters(name)]
 
     def array_shapes(self) -> dict[str, str]:
-        """Return a digest of the shapes in each variable of `array_samples`."""
+        """Return a digest of the shapes in each variable of `array_samples`, except those with floats.
+
+        Floats may come from an all-reduce, which rounds differently on another number of ranks.
+        """
         digests: dict[str, str] = {}
-        for path, mark in self._loops[0].before.items() if self._loops else ():
+        marks = self._loops[0].before if self._loops else {}
+        for path, mark in marks.items():
             if isinstance(mark, _Sample) or not path[1:]:
                 shape = getattr(mark, "shape", mark)  # the mark of a list is its length
                 digests[path[0]] = xxhash.xxh3_64_hexdigest(f"{digests.get(path[0])} {shape}".encode())
         names = {key.removesuffix(UNPICKLED) for key in self.array_samples()}
+        names -= {path[0] for path, mark in marks.items() if getattr(mark, "is_float", False)}
         return {name: digest for name, digest in digests.items() if name in names}
 
     def array_samples(self) -> dict[str, str]:
@@ -392,11 +398,12 @@ class Variables:
             frames = _frames()
             variables = frames.get(loop.code, {})
             value = _found(variables, name)
-            if _is_array(value):  # a summary has only one name for an array and its views
-                arrays = {other: each for other, each in variables.items() if _is_array(each)}
-                places = places | {(other,) for other, each in arrays.items() if _memory(each) == _memory(value)}
+            arrays = {other: each for other, each in variables.items() if _is_array(value) and _is_array(each)}
+            views = {other: each for other, each in arrays.items() if _memory(each) == _memory(value)}
+            places = places | {(other,) for other in views}  # a summary has only one name for an array and its views
             is_saved = partial(_is_saved, ids=self._saved)
             flow = Flow(frames, is_saved, loop.code, loop.line, places, _has_arrays(value, DEPTH), skips_loop)
+            flow.tiles = _tiles(views)
             self._verdicts[question] = flow.matters()
             self._companions |= flow.companions if self._verdicts[question] else set()
         return self._verdicts[question] or (not skips_loop and name.rpartition(".")[2] in self._companions)
@@ -420,8 +427,8 @@ class Variables:
             name = path[0]
             has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
             if has_changed and not is_copy(name.rpartition(".")[2], now[path]) and not self.is_harmless(name):
-                has_key = path[1:] and isinstance(path[1], str) and isinstance(_found(variables, name), dict)
-                changed.setdefault(name, set()).add((*name.split("."), *(path[1:2] if has_key else ())))
+                keys = _changed_keys(_found(variables, name), path, loop.before)
+                changed.setdefault(name, set()).update((*name.split("."), *key) for key in keys)
         return changed
 
     def _is_time(self, before: object, now: object) -> bool:
@@ -476,14 +483,19 @@ class Variables:
 
 
 def _mark_of_array(array: Any, is_variable: bool) -> object:
+    is_float = any(kind in str(getattr(array, "dtype", "")) for kind in ("float", "complex"))
     if is_variable and is_tensor(array) and (sample := sample_of_tensor(array)) is not None:
-        return _Sample(tuple(array.shape), xxhash.xxh3_64_hexdigest(sample), array._version)
+        return _Sample(tuple(array.shape), xxhash.xxh3_64_hexdigest(sample), array._version, is_float=is_float)
     if is_tensor(array):  # PyTorch cannot swap a tensor that has a weak reference, so this refers to its storage
         return _Identity(array.untyped_storage()), 0 if array.is_inference() else array._version
     if (sample := sample_of_unpickled(array)) is not None:
-        return _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample), suffix=UNPICKLED)
+        return _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample), suffix=UNPICKLED, is_float=is_float)
     sample = sample_of(array)
-    return _Identity(array) if sample is None else _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample))
+    return (
+        _Identity(array)
+        if sample is None
+        else _Sample(array.shape, xxhash.xxh3_64_hexdigest(sample), is_float=is_float)
+    )
 
 
 class _Identity:
@@ -547,6 +559,30 @@ def _root(name: str) -> str:
 def _found(variables: Mapping[str, Any], name: str) -> Any:
     root, _, attribute = name.partition(".")
     return getattr(variables.get(root), attribute, None) if attribute else variables.get(root)
+
+
+def _changed_keys(value: Any, path: tuple, before: Collection[tuple]) -> list[Place]:
+    """Return the places within a variable's `value` that a change of the mark at `path` concerns; () is all of it."""
+    if not isinstance(value, dict):
+        return [()]
+    keys = path[1:2]
+    if not keys and len(value) <= ITEMS:  # its length has changed
+        earlier = {each[1] for each in before if each[0] == path[0] and each[1:]}
+        keys = tuple(value.keys() - earlier) if earlier <= value.keys() else ()
+    return [(key,) for key in keys] if keys and all(isinstance(key, str) for key in keys) else [()]
+
+
+def _tiles(arrays: Mapping[str, Any]) -> dict[Place, set[Place]]:
+    """Return the names of NumPy arrays that the smaller ones among `arrays` cover exactly, with the names of those."""
+    if not all(isinstance(each, np.ndarray) and each.flags.c_contiguous for each in arrays.values()):
+        return {}
+    largest = max((each.nbytes for each in arrays.values()), default=0)
+    views = {name: each for name, each in arrays.items() if each.nbytes < largest}
+    wholes = {name: each for name, each in arrays.items() if name not in views}
+    is_disjoint = not any(np.may_share_memory(*pair) for pair in combinations(views.values(), 2))
+    is_cover = is_disjoint and sum(each.nbytes for each in views.values()) == largest
+    owners = (name for name, each in wholes.items() if each.flags.owndata)
+    return {(name,): {(view,) for view in views} for name in owners} if is_cover else {}
 
 
 def _own_names(code: CodeType) -> set[str]:
