@@ -6,9 +6,9 @@ A write to an array cannot be observed, so the work happens when an item is read
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 from hpcdist.checkpoint.nested import path_of
 from hpcdist.sgd import tree
@@ -20,10 +20,19 @@ class LiveDict(dict[Any, Any]):
     """A dict whose items pass through `read`. A copy of it is a plain dict."""
 
     __slots__ = ("_read",)
+    _read: Reader
 
-    def __init__(self, items: Mapping[Any, Any], read: Reader) -> None:
-        super().__init__(items)
+    def __new__(cls, /, *arguments: Any, **items: Any) -> Any:
+        """Return a plain dict, because generic code makes its copies with `type(x)(...)`."""
+        return dict(*arguments, **items)
+
+    @classmethod
+    def of(cls, items: Mapping[Any, Any], read: Reader) -> Self:
+        """Return an instance with these stored `items`."""
+        self = dict.__new__(cls)
+        dict.update(self, items)
         self._read = read
+        return self
 
     def __getitem__(self, key: Any) -> Any:
         return self._read(key, super().__getitem__(key))
@@ -37,14 +46,28 @@ class LiveDict(dict[Any, Any]):
 
     def items(self) -> Any:
         """See `dict`."""
-        return ItemsView(self)
+        return _Items(self)
 
     def values(self) -> Any:
         """See `dict`."""
-        return ValuesView(self)
+        return _Values(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (dict(self),)
+
+
+class _Items(ItemsView[Any, Any]):
+    _mapping: LiveDict
+
+    def __reversed__(self) -> Iterator[tuple[Any, Any]]:
+        return ((key, self._mapping[key]) for key in reversed(self._mapping))
+
+
+class _Values(ValuesView[Any]):
+    _mapping: LiveDict
+
+    def __reversed__(self) -> Iterator[Any]:
+        return (self._mapping[key] for key in reversed(self._mapping))
 
 
 def _refuse_write(*arguments: Any, **items: Any) -> NoReturn:
@@ -57,9 +80,17 @@ class _CastDict(LiveDict):
 
 
 class _CastList(list[Any]):
-    def __init__(self, items: list[Any], read: Reader) -> None:
-        super().__init__(items)
+    _read: Reader
+
+    def __new__(cls, items: Iterable[Any] = (), /) -> Any:
+        return [*items]  # see `LiveDict`
+
+    @classmethod
+    def of(cls, items: Iterable[Any], read: Reader) -> Self:
+        self = list.__new__(cls)
+        self.extend(items)
         self._read = read
+        return self
 
     def __getitem__(self, index: Any) -> Any:
         if isinstance(index, slice):
@@ -91,7 +122,7 @@ def with_casts(node: Any, cast: Callable[[str], Any], path: str = "") -> Any:
     if isinstance(node, tuple):
         return tree.sequence_like(node, [*children.values()])
     read = partial(_read_cast, cast, path)
-    return _CastDict(children, read) if isinstance(node, Mapping) else _CastList([*children.values()], read)
+    return _CastDict.of(children, read) if isinstance(node, Mapping) else _CastList.of(children.values(), read)
 
 
 def _read_cast(cast: Callable[[str], Any], path: str, key: Any, child: Any) -> Any:

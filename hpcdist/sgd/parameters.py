@@ -262,7 +262,7 @@ class BoundParameters:
 
     def with_present_entries(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a state whose entries of the parameters have the `present` values whenever they are read."""
-        return live.LiveDict(state | {PARAMETERS + name: view for name, view in self.views.items()}, self._entry)
+        return live.LiveDict.of(state | {PARAMETERS + name: view for name, view in self.views.items()}, self._entry)
 
     def _entry(self, key: Any, stored: Any) -> Any:
         name = str(key).removeprefix(PARAMETERS)

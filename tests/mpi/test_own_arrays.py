@@ -297,3 +297,17 @@ def test_packing_in_c_has_the_bits_of_numpy(monkeypatch, seed, precision):
     for module in (packing, parameters):
         monkeypatch.setattr(module, "loops_for", lambda: None)
     assert trained_bits("adam", seed, precision=precision) == compiled
+
+
+def test_live_containers_can_be_rebuilt_by_their_type_and_reversed():
+    weights = {"layers": [np.zeros(2, np.float32)], "w": np.zeros(2, np.float32)}
+    with sgd(weights, precision="float16") as optimizer:
+        casts, state = optimizer.weights, optimizer.state_dict()
+        weights["w"] = weights["layers"][0] = np.full(2, 3, np.float32)
+        for container, key in ((casts, "w"), (casts["layers"], 0), (state, "parameters/w")):
+            rebuilt = type(container)(container)
+            assert type(rebuilt) in (dict, list)
+            assert (rebuilt[key] == 3).all()
+        assert type(casts)(w=1) == {"w": 1}
+        np.testing.assert_equal([*reversed(state.items())], [*state.items()][::-1])
+        np.testing.assert_equal([*reversed(state.values())], [*state.values()][::-1])
