@@ -66,7 +66,7 @@ _OF_THIS_JOB: dict[tuple[str, str], Awareness] = {}  # results of `probe`, which
 
 
 def known(library: str, environment: Mapping[str, str], call: str = MESSAGES) -> Awareness:
-    """Return whether MPI is CUDA-aware, from hpcdist_CUDA_AWARE or, if that is unset, from the cached probe result.
+    """Return whether MPI is CUDA-aware, from HPCDIST_CUDA_AWARE or, if that is unset, from the cached probe result.
 
     Args:
         library: Path of the MPI library.

@@ -23,7 +23,7 @@ numbers of ranks and nodes. `hpcdist predict --explain` shows the choice for a p
 The other collectives also try a table and then "shared". On the GPUs of several nodes, "shared" serves only a
 reduce-scatter or an all-gather of at least 16 KiB per rank. Otherwise allgather and reduce_scatter take circulant or
 ring, and bcast and reduce may also take tree. gather, scatter and alltoall take direct, or pairwise for a large
-alltoall.
+alltoall. The ring is no candidate above 512 ranks, or 2,048 for allgather and reduce_scatter on nodes of several ranks.
 """
 
 from __future__ import annotations
