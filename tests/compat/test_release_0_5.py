@@ -15,6 +15,7 @@ from support.released import (
     check_rerun,
     check_resume,
     hpcdist,
+    log,
     newest_arrays,
     on_ranks,
     printed_score,
@@ -58,13 +59,20 @@ def test_runs_that_share_a_checkpoint_folder_find_their_own_checkpoints(run):
     [
         ("runs/sharded-blocks", 1),
         ("runs/steps", 1),
-        pytest.param("runs/preset", 2, marks=soak),
         pytest.param("runs/sharded-blocks", 3, marks=soak),
         pytest.param("runs/steps", 2, marks=soak),
     ],
 )
 def test_runs_resume(run, ranks):
     check_resume(run, ranks)
+
+
+@soak
+def test_a_preset_continues_its_order_of_samples_and_says_so():
+    """0.5.0 shuffled anew at a resume. The losses are those of 0.11.0 with `--no-legacy-arithmetic`."""
+    assert "continues its order of samples" in check_resume("runs/preset", 2, is_corrected=True)
+    last = log("runs/preset")[-1]
+    assert [float(last["loss"]), float(last["test_loss"])] == pytest.approx([0.5704895, 4.3058445], rel=1e-4)
 
 
 @soak
