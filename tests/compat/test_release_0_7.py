@@ -54,7 +54,8 @@ def test_a_run_with_the_old_dgc_continues_with_the_present_one_and_says_so_once(
 
 @soak
 def test_a_config_file_that_asks_for_the_old_dgc_trains_with_the_present_one():
-    check_same_weights("runs/dgc", 2, "--config runs/dgc-legacy/config.toml")
+    """The two stored runs differ only in the arithmetic and the optimizer."""
+    check_same_weights("runs/dgc", 2, "--config runs/dgc-legacy/config.toml --optimizer lars")
 
 
 def test_a_config_file_that_asks_for_old_methods_gets_a_warning():
