@@ -235,9 +235,9 @@ def test_an_island_in_a_function_exits_when_the_controller_dies(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["resists", "holds_the_gil"])
-def test_a_function_that_cannot_be_interrupted_costs_only_its_island(tmp_path, name):
+def test_an_island_in_a_function_that_cannot_be_interrupted_gets_no_new_slices(tmp_path, name):
     file = tmp_path / "controller.json"
-    with service(tmp_path, 2, HPCDIST_TIMEOUT="15") as (_, client, (first, second)):
+    with service(tmp_path, 2, HPCDIST_TIMEOUT="off") as (_, client, (first, _)):  # so that the host is never removed
         y = begin(tmp_path, client, name, first)
         ctrl_c(y.get)
         eventually(lambda: status(file)["islands"][0]["blocked"])
@@ -245,14 +245,23 @@ def test_a_function_that_cannot_be_interrupted_costs_only_its_island(tmp_path, n
             with pytest.raises(ArgumentError, match="island 0 gets no new slices"):
                 other.allocate(1, 0)
             assert all(doubles(other, other.allocate(1)) for _ in range(3))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", ["resists", "holds_the_gil"])
+def test_a_function_that_cannot_be_interrupted_costs_only_its_island(tmp_path, name):
+    log = tmp_path / "log"
+    with service(tmp_path, 2, HPCDIST_TIMEOUT="15") as (_, client, (first, second)):
+        y = begin(tmp_path, client, name, first)
+        if name == "resists":  # after Ctrl-C, the host might be removed before its watchdog reports
+            eventually(lambda: "is busy in other code: resists#0 of resists (" in log.read_text(), story=log.read_text)
+        ctrl_c(y.get)
         with pytest.raises(HostError, match="was cancelled"):
             y.get()
         assert [each.number for each in client.islands()] == [1]
         assert doubles(client, first)  # the slice has moved, and the cancelled run was not restarted there
         assert doubles(client, second)
-    log = (tmp_path / "log").read_text()
-    assert "waiting for each other" not in log
-    assert name != "resists" or "is busy in other code: resists#0 of resists (" in log
+    assert "waiting for each other" not in log.read_text()
 
 
 # --- a notebook ---
