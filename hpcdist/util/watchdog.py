@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 DIAGNOSIS_SECONDS = 25.0  # the longest that the search for a hang's cause may delay an abort
 DEADLOCK_POLL_SECONDS = 1.0
 MAX_POLLS_BETWEEN_SEARCHES = 16  # for a deadlock, while a wait lasts
+_SLEEPS = ("sleep(", "readable.poll(")  # with a time limit; an idle controller or host sleeps in the second
 _DEFAULT_TIMEOUT = ContextVar("default watchdog timeout", default="60")
 _ALLOCATIONS_COLLECT = sys.version_info < (3, 12)
 _COLLECTOR_LOCK = threading.RLock()  # keeps one thread from enabling the garbage collector under another
@@ -191,7 +192,7 @@ class _MainThread:
         del frame  # reading the file lets the main thread run, and the frame would keep its arrays alive
         line = linecache.getline(path, number).strip()
         self._where = f"{path[len(PACKAGE) :]}, line {number}: {line}"
-        return None if "sleep(" in line else position
+        return None if any(call in line for call in _SLEEPS) else position
 
     def describe(self) -> str:
         """Return the process ID and the source line at which the main thread was last seen."""

@@ -6,10 +6,12 @@ import pickle
 import queue
 import socket
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import numpy as np
 import pytest
+from support.waiting import eventually
 
 from hpcdist.controller.attach import announced, reach, read_address
 from hpcdist.controller.channel import Channel
@@ -31,6 +33,7 @@ from hpcdist.util.listener import (
     signed_record,
     write,
 )
+from hpcdist.util.watchdog import _MainThread
 
 SECRET = b"known to both"
 KEY = np.arange(7)
@@ -335,3 +338,22 @@ def test_impossible_frame_ends_the_connection_with_a_message(ranks, caplog, what
     until(lambda: ranks[0].lost, ranks)
     assert [*ranks[0].lost] == [1]
     assert said in caplog.text
+
+
+def test_the_watchdog_does_not_take_the_pause_of_an_idle_rank_for_a_hang(ranks):
+    main = _MainThread()
+    alarm, waker = socket.socketpair()
+
+    def is_pausing():
+        main.progress()
+        return "readable.poll(" in main.describe()
+
+    def observe():
+        with waker:  # closing it ends the pause
+            eventually(is_pausing)
+            return main.progress()
+
+    with alarm, ThreadPoolExecutor(1) as pool:
+        observed = pool.submit(observe)
+        ranks[0].pause(600, alarm.fileno())
+    assert observed.result() is None
