@@ -8,7 +8,7 @@ from support.commands import cli_output, run_in
 from hpcdist.launch import processes
 from hpcdist.tools.bench import experts, faults, training
 from hpcdist.tools.bench.harness.processes import HPCDIST, Process
-from hpcdist.tools.bench.harness.report import Stored
+from hpcdist.tools.bench.harness.report import PICTURE, Stored
 
 pytestmark = [pytest.mark.soak, pytest.mark.limit(600)]
 
@@ -26,11 +26,14 @@ def measured(folder, name, *options):
 @pytest.mark.parametrize("group", training.CASES)
 def test_training_compares_each_case_with_the_baseline(tmp_path, group):
     rows = measured(tmp_path, "training", "--only", group, "--data", "digits", "--epochs", "1", "--seeds", "1")
+    pictures = ["large-batches.png"] if group == training.LARGE_BATCHES else []
+    for picture in pictures:
+        assert rows.pop() == {PICTURE: picture}
+        assert f"]({picture})" in (tmp_path / "training.md").read_text()
     assert [row[group] for row in rows] == [training.BASELINE, *training.CASES[group]]
     for row in rows:
         assert row["change"] == pytest.approx(row["accuracy [%]"] - rows[0]["accuracy [%]"], abs=0.02)
     assert rows[0]["accuracy [%]"] > 30
-    pictures = {"large-batches.png"} if group == training.LARGE_BATCHES else set()
     assert {path.name for path in tmp_path.iterdir()} == {"training.json", "training.md", *pictures}
 
 
