@@ -183,6 +183,7 @@ def test_extra_state_that_a_step_makes_unsavable_stops_the_run(shared, own):
         train(shared, **own("spoiling"))
 
 
+@pytest.mark.mpi(min_size=2)
 def test_a_preset_refuses_extra_state_that_changes(shared, own):
     with pytest.raises(AgreedError, match="_extra_state changes in training"):
         train(shared, preset="local-sgd", **own("counting"))
