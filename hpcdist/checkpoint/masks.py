@@ -34,6 +34,9 @@ def with_mask(array: NDArray, mask: NDArray, fill: NDArray) -> NDArray:
     if not np.array_equal(np.ma.getmaskarray(masked), mask):
         masked.unshare_mask().soften_mask()  # other arrays may have been created with the same mask
         masked.mask = mask
-    if masked.fill_value != fill[0]:  # a default may be out of the dtype's range, and cannot be assigned
+    # For a dtype that is stored as its bits, such as bfloat16, `fill` has the default of the unsigned integers.
+    # NumPy can no longer slice such an array once its own default has been read.
+    is_bits = fill.dtype.kind in "iu" and masked.dtype.kind in "fV"
+    if not is_bits and masked.fill_value != fill[0]:  # a default may be out of the dtype's range, and not assignable
         masked.fill_value = fill[0]
     return masked.harden_mask() if fill[1] else masked.soften_mask()

@@ -5,7 +5,7 @@ import pytest
 from mpi4py import MPI
 
 from hpcdist import ArgumentError, Run
-from hpcdist.checkpoint import Store, committed, hdf5, inspect, read
+from hpcdist.checkpoint import PerRank, Store, committed, hdf5, inspect, read
 from hpcdist.checkpoint.tool import convert, export
 
 pytest.importorskip("hypothesis")
@@ -35,6 +35,26 @@ def test_an_optimizer_continues_from_its_saved_state(scale):
 @scaled
 def test_steps_and_metadata_are_returned_or_refused_by_name(scale):
     laws.check_on_all_ranks(laws.argument_law, laws.argument_cases(), 30 * scale)
+
+
+@pytest.mark.parametrize("shape", [(), (7,)])
+@pytest.mark.parametrize("dtype", laws.ONLY_IN_A_RUN)
+@pytest.mark.parametrize("exists_at_first", [False, True])
+def test_a_run_returns_a_masked_array_of_a_dtype_that_hdf5_lacks(shared, shape, dtype, exists_at_first):
+    state = laws.Branch(dict, (("a", laws.Array(dtype, shape, kind="masked")),))
+    laws.run_law((state, exists_at_first, False), shared)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_per_rank_array_below_a_nul_is_refused_by_its_key(shared):
+    refusal = r"a/a\\x00b' cannot be saved per rank, because HDF5 ends a name at a NUL"
+    state = {"a": {"b": 3, "a\0b": PerRank(np.ones((), "f4"))}}
+    with Store(COMM, shared / "store") as store, pytest.raises(ArgumentError, match=refusal):
+        store.save(1, state)
+    with pytest.raises(ArgumentError, match=refusal):
+        Run(shared / "run", values=state)
+    inner = laws.Branch(dict, (("b", laws.Plain(3)), ("a\0b", laws.Array("f4", (), holder="each"))))
+    laws.store_law((laws.Branch(dict, (("a", inner),)), {}, False), shared / "law")
 
 
 def test_a_masked_part_resumes_in_place_and_may_hide_nan(shared):

@@ -254,8 +254,12 @@ def hdf5_holds(names):
 def refusable(state, in_run):
     """Return the paths of which a refusal may name one."""
     leaves = [*leaves_of(state, "values" if in_run else "")]
-    names = [f"{path}/rank-00000" if array.holder == "each" else path for path, array in leaves]
-    names += [f"{name}.__mask__" for name, (_, array) in zip(names, leaves, strict=True) if "masked" in array.kind]
+    names = []
+    for path, array in leaves:
+        stored = [f"{path}/rank-{rank:05d}" for rank in range(COMM.size)] if array.holder == "each" else [path]
+        names += stored
+        if "masked" in array.kind:
+            names += [f"{name}.__mask__" for name in stored]
     paths = [path for path, _ in leaves]
     if not hdf5_holds(names) or len(set(paths)) < len(paths):
         return paths
