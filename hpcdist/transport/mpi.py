@@ -29,6 +29,7 @@ from hpcdist.transport.mpi_requests import OpenSends, Receive, Send
 from hpcdist.util import watchdog
 from hpcdist.util.host.placement import Placement, numbered, placement, racks_of
 from hpcdist.util.host.symbols import address_for
+from hpcdist.util.launcher_variables import SUPERVISOR_PIPE
 from hpcdist.util.recorder import RECORDER, SETTING_UP
 from hpcdist.util.shutdown import restore_imports
 
@@ -106,7 +107,7 @@ class MpiTransport(Members):
 
         OUT_OF_BAND.meet([info.contact for info in infos])
         # This avoids `supervisor.is_supervised`, whose module is slow to import and registers MPI_Finalize at exit.
-        OUT_OF_BAND.tolerates_failures = survives() or "HPCDIST_STAND_IN" in os.environ
+        OUT_OF_BAND.tolerates_failures = survives() or SUPERVISOR_PIPE in os.environ
         self.eager_limit = eager_limit([info.eager_limit for info in infos]) if spans_nodes else None
         self.any_oversubscribed = any(info.oversubscribed for info in infos)
 

@@ -26,6 +26,7 @@ LOCAL_RANK = (
     "SLURM_LOCALID",
 )
 JOB_VARIABLES = ("SLURM_JOB_NODELIST", "SLURM_NODELIST")
+SUPERVISOR_PIPE = "HPCDIST_STAND_IN"  # set by `hpcdist.launch.supervisor`, which as a script cannot import this name
 
 # For each launcher: the variable with its process count, its name, and the advice if every process has world size 1.
 LAUNCHERS = (
