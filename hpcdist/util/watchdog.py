@@ -106,7 +106,7 @@ class Need(NamedTuple):
 
 
 def timeout() -> float:
-    """Return the watchdog timeout in seconds from hpcdist_TIMEOUT, or infinity if the watchdog is disabled.
+    """Return the watchdog timeout in seconds from HPCDIST_TIMEOUT, or infinity if the watchdog is disabled.
 
     Raises:
         ValueError: If HPCDIST_TIMEOUT is neither a non-negative number nor "off".
@@ -134,7 +134,7 @@ def only_on_request() -> Iterator[None]:
 
 
 def action() -> str:
-    """Return the action to take on a timeout, from hpcdist_TIMEOUT_ACTION: "warn", "abort" or "evict".
+    """Return the action to take on a timeout, from HPCDIST_TIMEOUT_ACTION: "warn", "abort" or "evict".
 
     Raises:
         ValueError: If HPCDIST_TIMEOUT_ACTION has any other value.

@@ -137,7 +137,9 @@ class Array:
             "masked on the last rank": launch == SAVED and (self.holder != "each" or COMM.rank == COMM.size - 1),
         }
         if is_masked.get(self.kind):
-            fill_value = 3 + launch if values.dtype.kind in "iufc" and self.dtype in DTYPES else None
+            has_fill = values.dtype.kind in "iufc" and self.dtype in DTYPES
+            has_fill |= self.dtype in ONLY_IN_A_RUN and values.ndim > 0  # their defaults are a case of their own
+            fill_value = 3 + launch if has_fill else None
             return np.ma.array(values, mask=mask, fill_value=fill_value, hard_mask=len(self.shape) == 2)
         if self.kind == "unmasked later":
             return np.ma.array(values, mask=mask if launch == INITIAL else np.ma.nomask)
