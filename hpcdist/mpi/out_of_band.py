@@ -282,6 +282,10 @@ class OutOfBand:
         if peer := self.known.get(rank):
             self.ask(peer, "announce", event=event)
 
+    def was_announced(self, event: str) -> bool:
+        """Return whether another rank has reported `event` to this one."""
+        return event in self._announced
+
     def has_ended_without(self, event: str, rank: int) -> bool:
         """Return whether `rank` ends within the watchdog's timeout, certainly without announcing `event`."""
         peer = self.known.get(rank)

@@ -17,7 +17,7 @@ layer = ShardedExperts(torch.nn.Linear(4, 4) for _ in range(2))
 layer(torch.randn(8, 4), torch.arange(8)[:, None] % 2, torch.ones(8, 1))
 time.sleep(rank)
 if rank < int(sys.argv[1]):
-    torch.save(layer.state_dict(), f"{rank}.pt")
+    torch.save(layer.state_dict(), "same.pt" if "same" in sys.argv else f"{rank}.pt")
 if "finalize" in sys.argv:
     MPI.Finalize()
 """
@@ -43,3 +43,10 @@ def test_the_job_fails_unless_each_rank_has_saved_its_experts(tmp_path, savers, 
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == (savers == 1), done.stderr
     assert ("but rank 1 has saved none. Save with hpcdist.Run" in done.stderr) == (savers == 1)
+
+
+def test_the_job_fails_if_the_ranks_have_saved_to_one_file(tmp_path):
+    command = [sys.executable, "-m", "hpcdist", "run", "-n", "2", "--", sys.executable, "-c", SCRIPT, "2", "same"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1, done.stderr
+    assert "have both saved a state_dict() to" in done.stderr

@@ -17,8 +17,10 @@ from torch.utils.checkpoint import checkpoint
 from torch_models import COMM, RANK, SIZE
 
 import hpcdist
+from hpcdist.adapters import torch_experts
 from hpcdist.adapters.torch_experts import ShardedExperts, clip_grad_norm_, exclude_from_ddp
 from hpcdist.cli.main import main
+from hpcdist.util.host.mounts import Mount
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
 
@@ -288,3 +290,20 @@ def test_all_experts_may_be_given_the_same_weights():
     for parameter in (*model[1].experts.parameters(), *whole[1].experts.parameters()):
         nn.init.constant_(parameter, 0.1)
     torch.testing.assert_close(loss_of(model, 0), loss_of(whole, 0))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("way", ["path", "open file", "file server", "local disks", "own files", "no file"])
+def test_state_dicts_that_are_saved_to_one_file_are_refused(shared_folder, monkeypatch, way):
+    if way in ("file server", "local disks"):  # each rank is on a host of its own
+        (boot_id := shared_folder / f"boot{RANK}").write_text(str(RANK))
+        mount = Mount("nfs4", "/", server="files") if way == "file server" else Mount("ext4", "/")
+        monkeypatch.setattr(torch_experts, "BOOT_ID", boot_id)
+        monkeypatch.setattr(torch_experts, "mount_of", lambda path: mount)
+    model = mixture(COMM)
+    path = shared_folder / {"own files": f"{RANK}.pt", "no file": "/dev/null"}.get(way, "model.pt")
+    with path.open("wb") if way == "open file" else nullcontext(path) as file:
+        torch.save(model.state_dict(), file)
+    refusal = pytest.raises(hpcdist.ArgumentError, match=r"ranks 0 and 1 have both saved .*model\.pt")
+    with refusal if way in ("path", "open file", "file server") else nullcontext():
+        loss_of(model, 0)
