@@ -28,7 +28,7 @@ from hpcdist.optim.precision import TYPES
 from hpcdist.sgd import tree
 from hpcdist.sgd.reduction import methods
 from hpcdist.sgd.sampler import DistributedSampler, total_steps
-from hpcdist.sgd.setting_warnings import codec_warnings, layer_warnings, momentum_warnings
+from hpcdist.sgd.setting_warnings import codec_warnings, layer_warnings, momentum_warnings, problem_with_decay
 from hpcdist.util.ranges import Natural, finite, one_of, violations
 
 Finite = Annotated[float, finite()]
@@ -93,7 +93,9 @@ def setting_warnings(
     given = settings.hyperparameters
     momentum = given["betas"][0] if "betas" in given else given.get("momentum")
     yield from momentum_warnings(settings.optimizer, momentum, settings.schedule, settings.codec)
-    yield from layer_warnings(settings.optimizer, settings.weight_decay > 0, layers)
+    yield from layer_warnings(settings.optimizer, layers)
+    if problem := problem_with_decay(settings.weight_decay, layers):
+        yield f"warning: {problem}"
     steps = None if sampler is None else total_steps(sampler)
     if steps is not None and settings.warmup >= steps:
         yield f"warning: the warm-up of {settings.warmup} steps covers the whole run of {steps}"

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 HEAVY_BALL = {"sgd": 0.0, "momentum": 0.9, "nesterov": 0.9, "lars": 0.9, "rmsprop": 0.0}  # with their default momentum
 ONE_BIT_MOMENTUM = 0.7  # the most that tolerates the delay of error feedback; see docs/results.md
+NO_MATRIX = "no effect, because no parameter has two or more axes"
 
 
 def codec_momentum(optimizer: str, schedule: str, codec: str) -> float | None:
@@ -49,11 +50,16 @@ def codec_warnings(codec: str, first_step: int, steps: int | None, replicas: int
         )
 
 
-def layer_warnings(optimizer: str, has_decay: bool, layers: Iterable[LayerRange]) -> Iterator[str]:
-    """Warn of the settings that apply only to matrices, if the model has none."""
-    if all(layer.plain for layer in layers):
-        reason = "no effect, because no parameter has two or more axes"
-        if has_decay:
-            yield f"warning: the weight decay has {reason}"
-        if optimizer in NORMALIZING:
-            yield f"warning: the layer-wise learning rates of {optimizer} have {reason}"
+def layer_warnings(optimizer: str, layers: Iterable[LayerRange]) -> Iterator[str]:
+    """Warn if the optimizer has layer-wise learning rates, and the model has no matrix to which they apply."""
+    if optimizer in NORMALIZING and all(layer.plain for layer in layers):
+        yield f"warning: the layer-wise learning rates of {optimizer} have {NO_MATRIX}"
+
+
+def problem_with_decay(decay: float, layers: Iterable[LayerRange]) -> str:
+    """Return a problem if a weight decay that the user has given applies to no layer of the whole model, or ""."""
+    if decay and all(layer.plain for layer in layers):
+        return (
+            f"the weight decay of {decay:g} has {NO_MATRIX}; leave the decay out, or give the weights the shape (n, 1)"
+        )
+    return ""

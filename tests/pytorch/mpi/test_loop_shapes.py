@@ -105,7 +105,9 @@ class Loop:
             optimizers = {}
             for (layers, every), kind in zip(self.groups, self.kinds, strict=True):
                 weights = self.nest([model[layer] for layer in layers])
-                optimizer = DistributedOptimizer(COMM, weights, kind, 0.02, sampler=sampler, **self.settings)
+                has_matrix = any(model[layer].ndim > 1 for layer in layers)
+                settings = self.settings if has_matrix else self.settings | {"weight_decay": 0.0}
+                optimizer = DistributedOptimizer(COMM, weights, kind, 0.02, sampler=sampler, **settings)
                 optimizers[every] = stack.enter_context(optimizer)
             store = stack.enter_context(Store(COMM, folder))
             state = {key: optimizer.state_dict() for key, optimizer in optimizers.items()}

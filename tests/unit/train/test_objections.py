@@ -36,9 +36,9 @@ def data():
 """
 
 
-def objections_to(splits=("train", "test"), is_regression=False, **settings):
+def objections_to(splits=("train", "test"), is_regression=False, shape=(3,), **settings):
     data = SimpleNamespace(objections=(), sizes=splits, is_regression=is_regression)
-    model = SimpleNamespace(objections=())
+    model = SimpleNamespace(objections=(), shapes={"w": shape, "b": ()})
     state = SimpleNamespace(config=Config(**settings), data=data, model=model, execution=SimpleNamespace(ranks=4))
     return " ".join(objections(state))
 
@@ -49,6 +49,7 @@ def objections_to(splits=("train", "test"), is_regression=False, **settings):
         ({"metric": "loss"}, "add --validation"),
         ({"metric": "m.py:errors", "minimize": True}, "add --validation"),
         ({"metric": "accuracy", "splits": ["validation"], "is_regression": True}, "use --metric loss"),
+        ({"weight_decay": 0.1}, "leave the decay out, or give the weights the shape (n, 1)"),
         ({"preset": "server", "rules": "rate=0.5"}, "rate=0.5 has no effect with sends=gradients"),
         ({"preset": "local-sgd", "rules": "grace=2"}, "grace=2 has no effect with quorum=1"),
         ({"preset": "local-sgd", "rules": "outer=nesterov"}, "add the rule momentum=0.8"),
@@ -65,6 +66,8 @@ def test_a_setting_that_would_not_do_what_it_says_is_objected_to(settings, words
     "settings",
     [
         {"metric": "m.py:errors"},
+        {"weight_decay": 0.0},
+        {"weight_decay": 0.1, "shape": (3, 1)},
         {"metric": "accuracy", "splits": ["validation"]},
         {"preset": "diloco", "rules": "outer=sgd,momentum=0"},
         {"preset": "local-sgd", "rules": "momentum=0.5,staleness=2"},
