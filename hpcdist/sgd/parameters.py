@@ -31,6 +31,7 @@ from hpcdist.optim.layers import is_on_gpu, views
 from hpcdist.optim.optimizer import Array
 from hpcdist.optim.tiles import LAYER, tile_table
 from hpcdist.sgd import live, tree
+from hpcdist.sgd.entries import MISSED
 from hpcdist.sgd.weights import PARAMETERS, Weights
 
 logger = logging.getLogger(__name__)
@@ -82,6 +83,8 @@ class BoundParameters:
         self._warns = warns
         self._was_kept = False
         self._is_lent = False  # whether the program has `root` only from `containers`
+        # An entry that only one state has, by its `id`. Its references count that state and the copies of it.
+        self._state_entries: weakref.WeakValueDictionary[int, Array] = weakref.WeakValueDictionary()
         self.has_adopted = False
         self._routes = dict(tree.routes_of(root))
         self._stand_ins: dict[str, Reference] = {}  # the entries that a state has had for assigned layers
@@ -176,9 +179,9 @@ class BoundParameters:
         return ""
 
     def problem_if_dropped(self) -> str:
-        """Return a problem if the program has let go of its container since the last call, as `w = clip(w)` does."""
+        """Return a problem if the program has let go of its weights since the last call, as `w = clip(w)` does."""
         was_kept = self._was_kept
-        self._was_kept = self._is_kept()
+        self._was_kept = self._is_kept() or (was_kept and self._keeps_views())
         if was_kept and not self._was_kept and not self._is_lent:
             return (
                 "the program no longer has the container whose arrays the optimizer trains. Keep it, and replace the "
@@ -188,6 +191,13 @@ class BoundParameters:
 
     def _is_kept(self) -> bool:
         return sys.getrefcount(self._root) > 2  # this object's reference, and the argument's
+
+    def _keeps_views(self) -> bool:
+        """Return whether the program refers to each view, as after `w = dict(w)`. A state's references do not count."""
+        entries = [*self._state_entries.values()]
+        states = sum(count - 1 for count in _reference_counts(entries))
+        # Apart from the states, a view is in `views` and in `_in_root`.
+        return _keeps_leaves(self._root, dict.fromkeys(map(id, self.views.values()), states + 2))
 
     def publish(self) -> None:
         """Bring all that the program reads up to date with `weights.master`."""
@@ -262,6 +272,7 @@ class BoundParameters:
 
     def with_present_entries(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a state whose entries of the parameters have the `present` values whenever they are read."""
+        self._state_entries[id(state[MISSED])] = state[MISSED]
         return live.LiveDict.of(state | {PARAMETERS + name: view for name, view in self.views.items()}, self._entry)
 
     def _entry(self, key: Any, stored: Any) -> Any:
@@ -408,6 +419,29 @@ class Originals:
         if self._bucket:
             self._bucket.unpack(self._master[: self._bucket.segments.count])
         return self._unbucketed
+
+
+def _keeps_leaves(branch: Any, own_references: dict[int, int]) -> bool:
+    """Return whether each leaf is a view that the program refers to, itself or through a container below `branch`.
+
+    `own_references` has the number of hpcdist's references to each view, by its `id`.
+    """
+    children = [child for _, child in tree.children_of(branch) if child is not None]
+    counts = _reference_counts(children)
+    for child, count in zip(children, counts, strict=True):
+        others = count - 2  # without those of `branch` and `children`
+        if tree.is_branch(child):
+            is_kept = others > 0 or _keeps_leaves(child, own_references)
+        else:
+            is_kept = id(child) in own_references and others > own_references[id(child)]
+        if not is_kept:
+            return False
+    return True
+
+
+def _reference_counts(objects: list[Any]) -> list[int]:
+    """Return the number of references to each object, including that of the list."""
+    return [count - 1 for count in map(sys.getrefcount, objects)]  # `map` has one during each call
 
 
 def _differs(original: Array, view: Array) -> bool:

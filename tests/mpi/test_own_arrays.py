@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from hpcdist import AgreedError, ArgumentError, DistributedOptimizer, DistributedSampler
+from hpcdist import AgreedError, ArgumentError, DistributedOptimizer, DistributedSampler, Run
 from hpcdist.checkpoint import Store
 from hpcdist.optim import optimizer as base
 from hpcdist.optim.choice import OPTIMIZERS
@@ -264,7 +264,8 @@ def trained_bits(name, seed, **settings):
     rng, own = np.random.default_rng(seed), np.random.default_rng([seed, COMM.rank])
     dtype = np.float64 if seed % 3 == 2 else np.float32
     originals = [rng.normal(size=rng.integers(0, 50, rng.integers(0, 3))).astype(dtype) for _ in range(9)]
-    settings |= {"clip": seed % 2, "weight_decay": 0.1, "bucket_bytes": 4000}
+    has_matrix = any(array.ndim > 1 for array in originals)
+    settings |= {"clip": seed % 2, "weight_decay": 0.1 if has_matrix else 0.0, "bucket_bytes": 4000}
     with DistributedOptimizer(COMM, list(originals), name, 0.01, **settings) as optimizer:
         for step in range(3):
             gradients = [own.normal(size=array.shape).astype(dtype) for array in originals]
@@ -311,3 +312,34 @@ def test_live_containers_can_be_rebuilt_by_their_type_and_reversed():
         assert type(casts)(w=1) == {"w": 1}
         np.testing.assert_equal([*reversed(state.items())], [*state.items()][::-1])
         np.testing.assert_equal([*reversed(state.values())], [*state.values()][::-1])
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+@pytest.mark.parametrize("rebind", [dict, lambda weights: (weights["w"], *weights["layers"])], ids=["copy", "unpack"])
+def test_a_program_may_drop_its_container_while_it_keeps_all_views(rebind, has_state):
+    weights = {"w": np.zeros(2), "layers": [np.zeros(2)]}
+    gradients = {"w": ONES, "layers": [ONES]}
+    with sgd(weights) as optimizer:
+        states = [optimizer.state_dict(), {**optimizer.state_dict()}] if has_state else []
+        optimizer.step(gradients)
+        weights = rebind(weights)
+        for _ in range(2):
+            optimizer.step(gradients)
+        weights = weights["w"] if rebind is dict else weights[0]
+        np.testing.assert_allclose(weights, -3)
+        with pytest.raises(ArgumentError, match="no longer has the container"):
+            optimizer.step(gradients)
+    del states
+
+
+def test_a_rebound_container_is_refused_under_a_run(shared):
+    weights = {"w": np.zeros(2)}
+    with sgd(weights) as optimizer:
+        run = Run(shared, save_every=1, optimizer=optimizer)
+        for step, _ in run.enumerate(range(3)):
+            if step < 2:
+                optimizer.step({"w": ONES})
+                continue
+            weights = {"w": weights["w"].clip(-1, 1)}
+            with pytest.raises(ArgumentError, match="no longer has the container"):
+                optimizer.step({"w": ONES})
