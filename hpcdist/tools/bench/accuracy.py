@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from importlib.resources import files
@@ -37,7 +37,8 @@ used for fitting, so expect larger errors on other machines.
   other fitted constants. The least certain are the rate of shared NICs, from Polaris only, and the rate to one peer,
   from [one H100 cluster](https://github.com/xxrjun/nccl-tests-cluster). The point for 256 H100 is a rounded figure from
   a report of low bandwidth, whereas the simulator models a healthy cluster. The EFA curve is simulated with
-  InfiniBand's latency.
+  InfiniBand's latency. Two runs restricted NCCL's choice of algorithm; the **unrestricted** medians ignore that.
+- **Held out** is a curve to which nothing was fitted. It is in no median.
 - **MPI.** Nothing is fitted to these curves, but the memory bandwidth and the reduction rate are estimates.
 - **Training steps.** Settings that a source omits are assumed. The constants were fitted to these runs except the last
   three, and to similar runs. The **best fit** of the two main constants has the least mean absolute logarithmic error,
@@ -87,6 +88,10 @@ class Curve(msgspec.Struct, forbid_unknown_fields=True):
     def errors(self) -> Floats:
         """Return the simulator's relative error at each size."""
         return np.divide(self.simulate(), self.us) - 1
+
+    def unrestricted(self) -> Curve:
+        """Return the curve without the run's restrictions of NCCL's choice."""
+        return msgspec.structs.replace(self, algorithms=(), protocol="", channels=0)
 
 
 class Run(msgspec.Struct, forbid_unknown_fields=True):
@@ -140,6 +145,7 @@ class Published(msgspec.Struct, forbid_unknown_fields=True):
     topologies: dict[str, dict[str, Any]]
     models: dict[str, LanguageModel]
     curves: list[Curve]
+    held_out: list[Curve]
     runs: list[Run]
 
 
@@ -171,25 +177,36 @@ def median_error(errors: ArrayLike) -> float:
 
 def curve_rows(library: str) -> Iterator[Row]:
     """Yield a row for each curve of `library`, and then the medians over the curves."""
-    of_all, of_large = [], []
-    for curve in published().curves:
-        if curve.library != library:
-            continue
-        errors = curve.errors()
-        large = errors[np.array(curve.sizes) >= LARGE]
-        worst = int(np.abs(errors).argmax())
-        of_all.append(median_error(errors))
-        if large.size:
-            of_large.append(median_error(large))
-        yield {
-            "case": f"{curve.machine}: {curve.collective}",
-            "sizes": " to ".join(dict.fromkeys(map(format_bytes, (curve.sizes[0], curve.sizes[-1])))),
-            "from 64 MiB": f"{of_large[-1]:.0%}" if large.size else "",
-            "all sizes": f"{of_all[-1]:.0%}",
-            "worst": f"{errors[worst]:+.0%} at {format_bytes(curve.sizes[worst])}",
-            "measured by": f"[{curve.credit}]({curve.source})",
-        }
-    yield {"median from 64 MiB": f"{np.median(of_large):.1%}", "median over all sizes": f"{np.median(of_all):.1%}"}
+    curves = [curve for curve in published().curves if curve.library == library]
+    yield from map(_curve_row, curves)
+    medians = _medians(curves)
+    if library == libraries.NCCL:
+        unrestricted = _medians([curve.unrestricted() for curve in curves])
+        medians |= {f"{name}, unrestricted": median for name, median in unrestricted.items()}
+    yield medians
+
+
+def _curve_row(curve: Curve) -> Row:
+    errors = curve.errors()
+    large = errors[np.array(curve.sizes) >= LARGE]
+    worst = int(np.abs(errors).argmax())
+    return {
+        "case": f"{curve.machine}: {curve.collective}",
+        "sizes": " to ".join(dict.fromkeys(map(format_bytes, (curve.sizes[0], curve.sizes[-1])))),
+        "from 64 MiB": f"{median_error(large):.0%}" if large.size else "",
+        "all sizes": f"{median_error(errors):.0%}",
+        "worst": f"{errors[worst]:+.0%} at {format_bytes(curve.sizes[worst])}",
+        "measured by": f"[{curve.credit}]({curve.source})",
+    }
+
+
+def _medians(curves: Sequence[Curve]) -> Row:
+    of_all = [curve.errors() for curve in curves]
+    of_large = [errors[np.array(curve.sizes) >= LARGE] for curve, errors in zip(curves, of_all, strict=True)]
+    return {
+        name: f"{np.median([median_error(errors) for errors in of_curves if errors.size]):.1%}"
+        for name, of_curves in (("median from 64 MiB", of_large), ("median over all sizes", of_all))
+    }
 
 
 def step_rows() -> Iterator[Row]:
@@ -225,3 +242,4 @@ def command(report: Report) -> None:
     report.add("NCCL on GPUs", curve_rows(libraries.NCCL))
     report.add("MPI on CPUs", curve_rows(libraries.MPI))
     report.add("Training steps", step_rows())
+    report.add("Held out", map(_curve_row, published().held_out))
