@@ -36,6 +36,14 @@ bench-calls: $(STAMP) bench-peers traffic-control
 	$(BENCH_CALLS) --hosts 0 --seconds 60
 	$(BENCH_CALLS) --ranks 0 --hosts 6 --rounds 5 --seconds 100
 
+# Under the default scheduling policy, Gloo loses milliseconds per call. All processes of a job inherit the policy.
+.PHONY: bench-calls-batch bench-backend-batch bench-forced bench-partners bench-compiled bench-overlap-libnbc
+bench-calls-batch: $(STAMP) bench-peers traffic-control
+	chrt -b 0 $(BENCH_CALLS) --ranks 0 --hosts 6 --sizes 64,4KiB,64KiB --rounds 5 --seconds 60 --out results/bench/batch
+
+bench-forced: $(STAMP) $(BENCH_PEERS)
+	$(SOAK) soak.forced_speed $(BENCH) results/bench/forced.md
+
 bench-algorithms: $(STAMP) traffic-control
 	$(HPCDIST) bench algorithms
 
@@ -78,6 +86,12 @@ bench-dropin: $(OUTSIDE)/.installed
 
 bench-backend: $(STAMP) $(TORCH)/.transformers
 	$(HPCDIST) bench backend --torch $(TORCH)/bin/python --only calls,decoding,training --rounds 5
+
+# Each rank is pinned to the CPU with its number.
+bench-backend-batch: $(TORCH)/.transformers
+	chrt -b 0 $(TORCH)/bin/hpcdist run -n 2 -- sh -c 'exec taskset -c $$OMPI_COMM_WORLD_RANK "$$@"' sh \
+	    $(TORCH)/bin/hpcdist bench backend --torch $(TORCH)/bin/python --only calls,decoding,training --rounds 5 \
+	    --sizes 1KiB,16MiB --out results/backend/batch
 
 # The training methods in docs/results.md.
 METHODS := bench-large-batches bench-precision bench-codecs bench-presets bench-slow-link bench-dispatch bench-bubbles \
@@ -127,8 +141,13 @@ bench-imbalance: $(STAMP)
 bench-recovery: $(STAMP)
 	$(HPCDIST) bench faults --out results/methods/recovery
 
+BENCH_OVERLAP = $(HPCDIST) bench overlap --rate 200mbit --sizes 1MiB,4MiB --rounds 15 --seconds 30
 bench-overlap: $(STAMP) traffic-control
-	$(HPCDIST) bench overlap --ranks 2 --hosts 2,4 --rate 200mbit --sizes 1MiB,4MiB --rounds 15 --seconds 30
+	$(BENCH_OVERLAP) --ranks 2 --hosts 2,4
+
+# Open MPI's MPI_Iallreduce with Rabenseifner's algorithm.
+bench-overlap-libnbc: $(STAMP) traffic-control
+	OMPI_MCA_coll_libnbc_iallreduce_algorithm=3 $(BENCH_OVERLAP) --ranks 0 --hosts 2 --out results/overlap/libnbc
 
 # Needs a GPU and CuPy (pip install '.[cuda]'). GPU is the name of the report.
 GPU ?= report
@@ -196,6 +215,12 @@ bench-library: $(STAMP) $(MPICH)/.installed traffic-control
 .PHONY: bench-latency
 bench-latency: $(STAMP) $(MPICH)/.installed traffic-control
 	$(SOAK) soak.latency_study $(MPICH) results/latency
+
+bench-partners: $(STAMP) traffic-control
+	$(SOAK) soak.partners_speed results/latency/partners.md
+
+bench-compiled: $(STAMP) traffic-control
+	$(SOAK) soak.compiled_speed results/algorithms/compiled.md
 
 .PHONY: bench-timeline
 TIMELINE_TRIAL = env PYTHONPATH=$(CURDIR)/tests $(abspath $(BIN))/python -m soak.timeline_trials

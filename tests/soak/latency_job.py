@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -33,6 +34,12 @@ def seconds(call):
 def as_they_come(x):
     plans = {name: hpcdist.plan(COMM, x, algorithm=name) for name in THREE}
     return plans | {"auto": partial(hpcdist.allreduce, COMM, x), "default": partial(COMM.Allreduce, MPI.IN_PLACE, x)}
+
+
+def partners(x: np.ndarray) -> dict[str, Callable[[], object]]:
+    names = "auto", *THREE, "recursive_doubling", "circulant"
+    plans = {name: hpcdist.plan(COMM, x, algorithm=name) for name in names}
+    return {**plans, "call:auto": partial(hpcdist.allreduce, COMM, x)}
 
 
 def forced_open_mpi(x):

@@ -1,13 +1,12 @@
 """Time hpcdist against the default and the fastest all-reduce of Open MPI and MPICH, on virtual hosts."""
 
 import sys
-import tempfile
 from pathlib import Path
 
-from hpcdist.sweep.reader import read_json
-from hpcdist.sweep.record import LIBRARY, compared, grouped, of_library, ranked
+from hpcdist.sweep.record import LIBRARY, of_library
+from hpcdist.tools.bench.harness.processes import temporary_folder
 from hpcdist.util.sizes import format_bytes
-from soak.on_hosts import hosts, hpcdist, libraries, write_report
+from soak.on_hosts import hosts, libraries, sweep, write_report
 
 THREE = "ring,halving_doubling,binary_blocks"
 SIZES = "1KiB,64KiB,1MiB,4MiB"
@@ -24,15 +23,13 @@ def ratio(ours, theirs):
 
 
 def rows_of(count, mbit, library, algorithms, sizes):
-    with hosts(count, mbit) as place, tempfile.TemporaryDirectory(dir=".") as folder:
-        arguments = f"sweep --algorithms {algorithms} --sizes {sizes} --library-algorithms --json sweep.json"
-        hpcdist(place, library, count, f"{arguments} --warmup 1 --time-limit 0.2", folder)
-        head, records = read_json(Path(folder, "sweep.json"))
-    print(*head["left_out"], sep="\n")
-    for nbytes, results in grouped(compared(records), lambda row: row.nbytes).items():
-        theirs = ranked(row for row in results if of_library(row.algorithm))
+    with hosts(count, mbit) as place, temporary_folder(Path()) as folder:
+        options = f"--algorithms {algorithms} --sizes {sizes} --library-algorithms --warmup 1 --time-limit 0.2"
+        by_size = sweep(place, library, count, options, folder)
+    for nbytes, results in by_size.items():
+        theirs = [row for row in results if of_library(row.algorithm)]
         default = next(row for row in theirs if row.algorithm == LIBRARY)
-        for ours in (row for row in results if not of_library(row.algorithm)):
+        for ours in (row for name in algorithms.split(",") for row in results if row.algorithm == name):
             setting = [ours.library, f"{count} at {mbit} Mbit/s", format_bytes(nbytes), ours.algorithm]
             row = [*setting, ratio(ours, default), ratio(ours, theirs[0]), theirs[0].algorithm]
             print(*row, sep=" | ", flush=True)

@@ -6,6 +6,8 @@ import sys
 from pathlib import Path
 
 from hpcdist import __version__
+from hpcdist.sweep.reader import read_json
+from hpcdist.sweep.record import Record, compared, grouped, ranked
 from hpcdist.tools.bench.harness import launch
 from hpcdist.tools.bench.harness.peers import MPICH, OPEN_MPI, Peer
 from hpcdist.tools.bench.harness.report import table
@@ -29,6 +31,17 @@ def hpcdist(place, library, ranks, arguments, folder, **variables):
     done = subprocess.run(process.argv, env=environment, cwd=folder, capture_output=True, text=True, timeout=1800)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
+
+
+def sweep(
+    place: launch.Place, library: Peer, ranks: int, options: str, folder: Path, **variables: object
+) -> dict[int, list[Record]]:
+    """Run `hpcdist sweep OPTIONS` in `folder`, and return each size's results, fastest first."""
+    hpcdist(place, library, ranks, f"sweep {options} --json sweep.json", folder, **variables)
+    head, records = read_json(folder / "sweep.json")
+    for reason in head["left_out"]:
+        print(reason)
+    return {nbytes: ranked(results) for nbytes, results in grouped(compared(records), lambda row: row.nbytes).items()}
 
 
 def write_report(path, title, method, header, rows):

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 import timeit
+from collections.abc import Iterator
 from contextlib import redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -30,6 +31,7 @@ from soak import reports
 
 COMM = MPI.COMM_WORLD
 ROUNDS = 25
+BLOCK = 1 << 18  # weights in 1 MiB
 PERCEPTRON = [784 * 128, 128, 128 * 10, 10]
 SMALL_LAYERS = [48 * 12 * 9, 48, 48] * 53
 LARGE_LAYERS = [228 * 228 * 9, 228, 228] * 54
@@ -48,11 +50,59 @@ class ByHand:
         self.weights -= np.multiply(self.velocity, 0.1 / COMM.size, out=self.buffer)
 
 
-def optimizer_rounds(sizes, shard=False):
+class InBlocks(ByHand):
+    """The same, but each block is packed, reduced and updated while it is in the cache."""
+
+    def blocks(self, gradients: list[np.ndarray]) -> Iterator[tuple[np.ndarray, slice]]:
+        """Yield each block of the concatenated gradients, in one reused buffer, and its place among the weights."""
+        start = filled = 0
+        for gradient in gradients:
+            while gradient.size:
+                count = min(gradient.size, BLOCK - filled)
+                self.buffer[filled : filled + count] = gradient[:count]
+                gradient = gradient[count:]
+                filled += count
+                if filled == BLOCK or start + filled == self.weights.size:
+                    yield self.buffer[:filled], slice(start, start + filled)
+                    start += filled
+                    filled = 0
+
+    def update(self, block: np.ndarray, place: slice) -> None:
+        velocity, weights = self.velocity[place], self.weights[place]
+        velocity *= 0.9
+        velocity += block
+        weights -= np.multiply(velocity, 0.1 / COMM.size, out=block)
+
+    def step(self, gradients: list[np.ndarray]) -> None:
+        for block, place in self.blocks(gradients):
+            COMM.Allreduce(MPI.IN_PLACE, block)
+            self.update(block, place)
+
+
+class InHalves(InBlocks):
+    """On two ranks: each reduces and updates half of each block, and sends those weights to the other."""
+
+    def step(self, gradients: list[np.ndarray]) -> None:
+        other = 1 - COMM.rank
+        for block, place in self.blocks(gradients):
+            middle = block.size // 2
+            halves = block[:middle], block[middle:]
+            places = slice(place.start, place.start + middle), slice(place.start + middle, place.stop)
+            total = self.buffer[-halves[COMM.rank].size :]  # beyond the block, in a model of several blocks
+            COMM.Sendrecv(halves[other], other, recvbuf=total, source=other)
+            total += halves[COMM.rank]
+            self.update(total, places[COMM.rank])
+            COMM.Sendrecv(self.weights[places[COMM.rank]], other, recvbuf=self.weights[places[other]], source=other)
+
+
+LOOPS = {ByHand: "", InBlocks: ", against blocks of 1 MiB", InHalves: ", against half of each block per rank"}
+
+
+def optimizer_rounds(sizes, shard=False, loop=ByHand):
     rng = np.random.default_rng(COMM.rank)
     gradients = [rng.random(size, np.float32) for size in sizes]
     weights = [*map(np.zeros_like, gradients)]
-    by_hand = ByHand(sum(sizes))
+    by_hand = loop(sum(sizes))
     steps = max(3, 20_000_000 // sum(sizes))
 
     with hpcdist.DistributedOptimizer(COMM, weights, "momentum", 0.1, shard=shard) as optimizer:
@@ -61,7 +111,7 @@ def optimizer_rounds(sizes, shard=False):
         seconds = paired(COMM, batches, ROUNDS, fill=0, before=lambda name: sides[name]())  # warms the caches
     rounds = np.transpose([*seconds.values()]) / steps
     assert np.allclose(np.concatenate(weights), by_hand.weights, rtol=1e-3)
-    return f"{len(sizes)} arrays, {sum(sizes):,} weights" + (", sharded" if shard else ""), rounds
+    return f"{len(sizes)} arrays, {sum(sizes):,} weights" + (", sharded" if shard else "") + LOOPS[loop], rounds
 
 
 def trainer_round(data):
@@ -89,6 +139,8 @@ def trainer_round(data):
 
 def main(data, report):
     cases = [*map(optimizer_rounds, (PERCEPTRON, SMALL_LAYERS, LARGE_LAYERS)), optimizer_rounds(LARGE_LAYERS, True)]
+    for shard, loop in ((False, InBlocks), (False, InHalves), (True, InHalves)):
+        cases.append(optimizer_rounds(LARGE_LAYERS, shard, loop))
     cases.append(("`hpcdist train` against `sgd_explicit.py`", [trainer_round(data) for _ in range(ROUNDS)]))
     rows = []
     for name, rounds in cases:

@@ -45,12 +45,18 @@ a CPU for each virtual host, its rank is pinned to that CPU, and MPI does not yi
   DDP on Gloo with fused AdamW and `gradient_as_bucket_view`. Both use the same threads, and neither loads data.
 - **`hpcdist train --shard-optimizer`** is compared with FSDP2 on Gloo: `fully_shard` on each block and on the model,
   with fused AdamW and `reshard_after_forward=False`, which saves an all-gather. hpcdist's all-gather continues into the
-  next step, so its timed step directly follows an untimed one, without a barrier."""
+  next step, so its timed step directly follows an untimed one, without a barrier. Gloo's reduce-scatter sends as
+  much as an all-reduce, so a second row gives FSDP2 one of point-to-point messages. A third has unsharded DDP."""
 
 OURS, GLOO, ALONE = "hpcdist", "Gloo", "no communication"
 WITHOUT_MPI = ("calls", "decoding", "training")
-# The workloads of `hpcdist train`: the data's function in `distilgpt2`, and whether the optimizer is sharded.
-TRAINERS = {"trainer": ("short_steps", False), "long-steps": ("long_steps", False), "sharded": ("short_steps", True)}
+DDP, FSDP, FSDP_P2P = "DDP", "FSDP2", "FSDP2 with a point-to-point reduce-scatter"
+# The workloads of `hpcdist train`: the data's function in `distilgpt2`, whether to shard the optimizer, and the peers.
+TRAINERS = {
+    "trainer": ("short_steps", False, (DDP,)),
+    "long-steps": ("long_steps", False, (DDP,)),
+    "sharded": ("short_steps", True, (FSDP, FSDP_P2P, DDP)),
+}
 SAMPLE_BYTES, MOST_CALLS = 1 << 25, 100  # limits on the collectives of one sample
 BLOCKS, WIDTH, DECODED_TOKENS = 12, 768, 10
 LEARNING_RATE = 1e-5
@@ -96,9 +102,10 @@ def rows(comm: MPI.Intracomm | None, workloads: Sequence[str], sizes: Sequence[i
         yield from _decoding(groups, rounds)
     if "training" in workloads:
         yield _training(groups, rounds)
-    for workload, (data, is_sharded) in TRAINERS.items():
+    for workload, (data, is_sharded, peers) in TRAINERS.items():
         if workload in workloads and comm is not None:
-            yield _trainer(comm, groups[GLOO], data, is_sharded, rounds)
+            for peer in peers:
+                yield _trainer(comm, groups[GLOO], data, is_sharded, peer, rounds)
     dist.destroy_process_group()
 
 
@@ -229,13 +236,42 @@ def _torch_step(wrap: Callable[[Any], Any], sequences: int) -> Callable[[], Any]
     return step
 
 
-def _fsdp(model: Any, group: Any) -> Any:
+class _PointToPointReduceScatter:
+    """A reduce-scatter for FSDP2's `set_custom_reduce_scatter`, which sends each chunk only to its owner."""
+
+    def allocate(self, size: Sequence[int], *, dtype: Any, device: Any) -> Any:
+        import torch
+
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False) -> None:
+        import torch
+        import torch.distributed as dist
+
+        rank, size = group.rank(), group.size()
+        chunks = input_tensor.chunk(size)
+        total = chunks[rank]
+        for distance in range(1, size):
+            target, source = (rank + distance) % size, (rank - distance) % size
+            incoming = output_tensor if distance == 1 else torch.empty_like(output_tensor)
+            receive = dist.irecv(incoming, group=group, group_src=source)
+            send = dist.isend(chunks[target], group=group, group_dst=target)
+            for work in filter(None, (receive, send)):
+                work.wait()
+            total = torch.add(total, incoming, out=output_tensor)
+        if op == dist.ReduceOp.AVG:
+            output_tensor /= size
+
+
+def _fsdp(model: Any, group: Any, is_point_to_point: bool) -> Any:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import fully_shard
 
     mesh = DeviceMesh.from_group(group, "cpu")
     for module in (*model.transformer.h, model):
         fully_shard(module, mesh=mesh, reshard_after_forward=False)
+        if is_point_to_point:
+            module.set_custom_reduce_scatter(_PointToPointReduceScatter())
     return model
 
 
@@ -258,7 +294,7 @@ class _BackToBackSteps(_TorchRanks):
         return super().allgather(value)
 
 
-def _trainer(comm: MPI.Intracomm, gloo: Any, function: str, is_sharded: bool, rounds: int) -> Row:
+def _trainer(comm: MPI.Intracomm, gloo: Any, function: str, is_sharded: bool, peer: str, rounds: int) -> Row:
     from torch.nn.parallel import DistributedDataParallel
 
     from hpcdist.mpi.threads import threads_per_rank
@@ -283,11 +319,10 @@ def _trainer(comm: MPI.Intracomm, gloo: Any, function: str, is_sharded: bool, ro
         split=is_sharded,
     )
     wrap: Callable[[Any], Any] = partial(DistributedDataParallel, process_group=gloo, gradient_as_bucket_view=True)
-    label = "`hpcdist train` and DDP"
-    if is_sharded:
-        wrap = partial(_fsdp, group=gloo)
-        label = "`hpcdist train --shard-optimizer` and FSDP2"
-    operation = f"{label}, {sequences * distilgpt2.TOKENS:,} tokens per rank"
+    if peer != DDP:
+        wrap = partial(_fsdp, group=gloo, is_point_to_point=peer == FSDP_P2P)
+    label = "`hpcdist train --shard-optimizer`" if is_sharded else "`hpcdist train`"
+    operation = f"{label} and {peer}, {sequences * distilgpt2.TOKENS:,} tokens per rank"
     with open_data(comm, config) as data:
         model = model_of(config, data, shards=comm.size, spans_nodes=len(set(topology_of(comm))) > 1)
         how = execution(config, comm.size, threads_per_rank(comm), None)

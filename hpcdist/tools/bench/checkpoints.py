@@ -37,6 +37,8 @@ METHOD = f"""{PAIRED}
   changes before each save. Before the timing, each kind of checkpoint is restored and compared bit for bit.
 - **hpcdist** is a sharded `Store` with its defaults. It compares the ranks' arrays by a hash, computes checksums and
   commits by renaming. **DCP** is `torch.distributed.checkpoint` on Gloo, with its defaults, which include fsync.
+- **One-stager DCP** passes the same `DefaultStager` and tensors to every `async_save`, which then reuses its copies.
+  In **split DCP**, each rank also passes only its share of the arrays, such as half of the bytes on two ranks.
 - **Plain files** are as many as hpcdist's shards, and are written concurrently with `write` and `fsync`. **Throughput**
   is a percentage of theirs.
 - A **save** lasts until the checkpoint is durable. A **background save** (DCP's `async_save`) includes the copy of the
@@ -47,6 +49,7 @@ METHOD = f"""{PAIRED}
   files is filled and freed: a virtual machine may take longer to get idle memory back from its host than to write."""
 
 PLAIN, OURS, DCP = "plain files", "hpcdist", "DCP"
+ONE_STAGER, SPLIT = "one-stager DCP", "split DCP"
 SAVE, BACKGROUND = "save", "background save"
 # The sizes of GPT-2's arrays in order, in units of its width: the embeddings, 12 blocks and the last norm.
 GPT2 = (50257, 1024, *(1, 1, 2304, 3, 768, 1, 1, 1, 3072, 4, 3072, 1) * 12, 1, 1)
@@ -114,6 +117,31 @@ class _Dcp:
         return {name: self.as_tensor(values) for name, values in state.items()}
 
 
+class _StagedDcp(_Dcp):
+    """Background saves that share a stager. A rank passes only the arrays of share number `share` out of `shares`."""
+
+    def __init__(self, folder: Path, state: State, share: int = 0, shares: int = 1) -> None:
+        from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+
+        super().__init__(folder, background=True)
+        self.stager = DefaultStager(
+            StagingOptions(
+                use_pinned_memory=False, use_shared_memory=False, use_async_staging=False, use_non_blocking_copy=False
+            )
+        )
+        self.tensors = {}  # the stager reuses a copy only for the same tensor
+        loads = [0] * shares
+        for name in sorted(state, key=lambda name: -state[name].nbytes):
+            lightest = loads.index(min(loads))
+            loads[lightest] += state[name].nbytes
+            if lightest == share:
+                self.tensors[name] = self.as_tensor(state[name])
+
+    def save(self, state: State) -> None:
+        writer = self.dcp.FileSystemWriter(self.path)
+        self.pending = self.dcp.async_save(self.tensors, storage_writer=writer, async_stager=self.stager)
+
+
 class _PlainFiles:
     def __init__(self, comm: MPI.Intracomm, folder: Path, state: State) -> None:
         from hpcdist.checkpoint.partition import PER_NODE, spread, writers_of
@@ -166,6 +194,9 @@ def rows(comm: MPI.Intracomm, sizes: Sequence[int], rounds: int, scratch: Path, 
         for nbytes in sizes:
             state = state_of(nbytes)
             methods[PLAIN] = _PlainFiles(comm, scratch / PLAIN, state)
+            if with_dcp:
+                for library, share in ((ONE_STAGER, ()), (SPLIT, (comm.rank, comm.size))):
+                    methods[f"{library} {BACKGROUND}"] = _StagedDcp(scratch / library, state, *share)
             for row in _measure(comm, methods, state, scratch, rounds):
                 yield {"state": format_bytes(nbytes), **row}
 
@@ -238,7 +269,8 @@ def _measure(
 
 
 def _of_kind(times: Times, kind: str) -> Times:
-    return {library: times[f"{library} {kind}"] for library in (OURS, DCP) if f"{library} {kind}" in times}
+    libraries = OURS, DCP, ONE_STAGER, SPLIT
+    return {library: times[f"{library} {kind}"] for library in libraries if f"{library} {kind}" in times}
 
 
 def _row(operation: str, plain: NDArray[np.float64], times: Times) -> Row:
@@ -270,7 +302,7 @@ def _evict(folder: Path) -> None:
 
 
 @benchmark("checkpoints", "checkpoints", "Saving and restoring checkpoints", METHOD)
-@options.sizes("64MiB,512MiB", description="Comma-separated state sizes. A rank needs up to four times that memory.")
+@options.sizes("64MiB,512MiB", description="Comma-separated state sizes. A rank needs up to six times that memory.")
 @options.numbers("--ranks", "2", "Comma-separated rank counts to run on this machine.", least=1)
 @options.rounds(5, "Number of samples of each operation.")
 @options.scratch()
