@@ -19,7 +19,7 @@ Reader = Callable[[Any, Any], Any]  # returns the present value of an item, give
 class LiveDict(dict[Any, Any]):
     """A dict whose items pass through `read`. A copy of it is a plain dict."""
 
-    __slots__ = ("_read",)
+    __slots__ = ("__weakref__", "_read")
     _read: Reader
 
     def __new__(cls, /, *arguments: Any, **items: Any) -> Any:

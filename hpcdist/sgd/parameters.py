@@ -83,6 +83,8 @@ class BoundParameters:
         self._warns = warns
         self._was_kept = False
         self._is_lent = False  # whether the program has `root` only from `containers`
+        self._casts: Callable[[], Any] | None = None  # a weak reference to the result of `make_casts`
+        self._uses_both = False  # whether the program has read those casts while it had `root`
         # An entry that only one state has, by its `id`. Its references count that state and the copies of it.
         self._state_entries: weakref.WeakValueDictionary[int, Array] = weakref.WeakValueDictionary()
         self.has_adopted = False
@@ -181,7 +183,7 @@ class BoundParameters:
     def problem_if_dropped(self) -> str:
         """Return a problem if the program has let go of its weights since the last call, as `w = clip(w)` does."""
         was_kept = self._was_kept
-        self._was_kept = self._is_kept() or (was_kept and self._keeps_views())
+        self._was_kept = self._is_kept() or (was_kept and (self._keeps_only_casts() or self._keeps_views()))
         if was_kept and not self._was_kept and not self._is_lent:
             return (
                 "the program no longer has the container whose arrays the optimizer trains. Keep it, and replace the "
@@ -191,6 +193,12 @@ class BoundParameters:
 
     def _is_kept(self) -> bool:
         return sys.getrefcount(self._root) > 2  # this object's reference, and the argument's
+
+    def _keeps_only_casts(self) -> bool:
+        """Return whether the program has exchanged its container for the casts, as `w = optimizer.weights` does."""
+        if self._casts is None or self._uses_both:
+            return False
+        return _reference_counts([self._casts()])[0] > 2  # the list's reference, and the optimizer's
 
     def _keeps_views(self) -> bool:
         """Return whether the program refers to each view, as after `w = dict(w)`. A state's references do not count."""
@@ -260,8 +268,16 @@ class BoundParameters:
         self._is_lent |= not (self._was_kept or self._is_kept())
         return tree.shared_with(self._root, self.views)
 
+    def make_casts(self) -> Any:
+        """Return containers like the program's, which `cast` a layer whenever it is read."""
+        casts = live.with_casts(self._root, self.cast)
+        self._casts = None if isinstance(casts, tuple) else weakref.ref(casts)
+        self._uses_both = False
+        return casts
+
     def cast(self, name: str) -> Array:
         """Return a layer of `weights.compute`, after bringing it up to date."""
+        self._uses_both = self._uses_both or self._is_kept()
         cast = self._cast_views[name]
         cast[...] = self.present(name)
         return cast

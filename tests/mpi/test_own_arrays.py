@@ -343,3 +343,33 @@ def test_a_rebound_container_is_refused_under_a_run(shared):
             weights = {"w": weights["w"].clip(-1, 1)}
             with pytest.raises(ArgumentError, match="no longer has the container"):
                 optimizer.step({"w": ONES})
+
+
+def test_a_program_may_exchange_its_container_for_the_weights_in_half_precision():
+    weights = [np.zeros(2, np.float32)]
+    with sgd(weights, precision="float16", loss_scale=1) as optimizer:
+        for _ in range(3):
+            optimizer.step([ONES])
+            weights = optimizer.weights
+        np.testing.assert_allclose(weights[0], -3, 0.01)
+
+
+@pytest.mark.parametrize("keeps_casts", [False, True])
+def test_a_rebound_container_is_refused_in_half_precision(keeps_casts):
+    weights = [np.zeros(2, np.float32)]
+    with sgd(weights, precision="float16", loss_scale=1) as optimizer:
+        casts = optimizer.weights if keeps_casts else [ONES]
+        optimizer.step([casts[0]])
+        weights = [weights[0].clip(-1, 1)]
+        with pytest.raises(ArgumentError, match="no longer has the container"):
+            optimizer.step([casts[0]])
+
+
+def test_a_decay_of_vectors_is_refused_unless_a_stored_run_continues(caplog):
+    with sgd([np.zeros(2)]) as earlier, sgd([np.zeros(2)], weight_decay=0.5) as optimizer:
+        with pytest.raises(ArgumentError, match=r"leave the decay out, or give the weights the shape \(n, 1\)"):
+            optimizer.step([ONES])
+        earlier.step([ONES])
+        optimizer.load_state_dict(earlier.state_dict())
+        optimizer.step([ONES])
+    assert ("the weight decay of 0.5 has no effect" in caplog.text) == (COMM.rank == 0)
