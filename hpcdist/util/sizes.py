@@ -26,7 +26,10 @@ def parse_bytes(text: str) -> int:
         raise ValueError(f"{text!r} is not a valid size in bytes; write for example 8, 4K, 64KiB or 1.5MiB")
     number, prefix, unit = match[1], match[2].upper(), (match[3] or "").upper()
     if prefix and unit == "B":
-        raise ValueError(f"{text!r} may mean powers of 1000 or of 1024; write {number}{prefix}iB for powers of 1024")
+        raise ValueError(
+            f"{text!r} may mean powers of 1000 or of 1024; write {number}{prefix}iB for powers of 1024, or the number "
+            "of bytes"
+        )
     if unit == "IB" and not prefix:
         raise ValueError(f"{text!r} is not a valid size in bytes; write {number} or {number}B")
     nbytes = float(number) * 1024 ** _POWER[prefix]

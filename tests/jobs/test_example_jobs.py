@@ -69,8 +69,8 @@ def test_an_example_ends_with_the_same_bits_after_a_time_limit_and_a_kill(tmp_pa
 @pytest.mark.parametrize("name", ["sgd_explicit.py", "sgd_optimizer.py"])
 @pytest.mark.parametrize(
     ("arguments", "cause"),
-    [(["absent.h5"], "no data file absent.h5"), (["data.h5", "--gpu"], "CuPy")],
-    ids=["file", "CuPy"],
+    [(["absent.h5"], "no data file absent.h5"), ([__file__], "in HDF5"), (["data.h5", "--gpu"], "CuPy")],
+    ids=["file", "format", "CuPy"],
 )
 def test_an_example_reports_what_is_missing_in_one_line(tmp_path, name, arguments, cause):
     (tmp_path / "data.h5").touch()
