@@ -173,6 +173,7 @@ def test_partner_copies_save_and_restore_device_arrays(shared: Path, kind: str, 
 def test_training_resumes_from_partner_copies(shared: Path, kind: str) -> None:
     whole = train(shared / "whole", device=kind, epochs=1)
     settings = {"epochs": 1, "device": kind, "partner_every": 3, "partner_dir": str(shared)}
+    settings["checkpoint_every"] = 1000  # the default save of step 10 may or may not be committed in time
     die_after(11, shared / "out", **settings)
     assert train(shared / "out", resume="auto", **settings) == whole
     assert json.loads((shared / "out" / "summary.json").read_text())["resumed_from"] == 9
