@@ -1,6 +1,7 @@
 """The README's first program and its GPU sweep, on real or emulated GPUs. Run these tests without a launcher."""
 
 import json
+import os
 from importlib.util import find_spec
 
 import pytest
@@ -23,7 +24,9 @@ def test_the_three_algorithms_average_gpu_arrays(tmp_path, executor):
 
 def test_the_job_script_sweeps_the_three_algorithms(tmp_path):
     site = Site(tmp_path, has_hpcdist=True)
-    site.variables |= {"LAUNCH": "hpcdist run -n 2 --", "CUDA_VISIBLE_DEVICES": "0,1", "SLURM_NTASKS": "2"}
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(len(driver.devices().bus_ids))))
+    gpus = ",".join(visible.split(",")[:2])
+    site.variables |= {"LAUNCH": "hpcdist run -n 2 --", "CUDA_VISIBLE_DEVICES": gpus, "SLURM_NTASKS": "2"}
     options = ["--collective", "allreduce", "--path", "auto", "-b", "4K", "-e", "4K", "--algorithms", ",".join(THREE)]
     assert site.run(*options, script="sweep-gpu.sbatch") == 0, site.log
     rows = json.loads((tmp_path / "sweep-gpu-7/sweep.json").read_text())["results"]

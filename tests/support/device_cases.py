@@ -123,6 +123,7 @@ def test_peer_and_aware_paths_reject_unshareable_memory(memory):
 
 
 def test_aware_path_is_rejected_unless_mpi_is_known_to_be_cuda_aware(comm, memory, unknown, monkeypatch):
+    monkeypatch.setattr(cuda_aware, "probe", lambda *calls: cuda_aware.UNKNOWN)  # a real GPU would answer
     buffer = memory.zeros(12)
     assert_same_error(lambda: hpcdist.plan(comm, buffer, path=AWARE), "not known to be CUDA-aware", "hpcdist doctor")
     monkeypatch.setenv(paths.ENVIRONMENT, AWARE)

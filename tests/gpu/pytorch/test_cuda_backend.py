@@ -24,6 +24,8 @@ __all__ = ["automatic_path"]  # fixtures
 dist, nn = torch.distributed, torch.nn
 pytestmark = [pytest.mark.mpi, pytest.mark.gpu_sample]
 needs_2_14 = pytest.mark.skipif(torch.__version__ < "2.14", reason="needs PyTorch 2.14")
+all_gather_single = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # in older versions
+reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 GROUPS = {"on the GPU": {}, "through the host": {"through_host": True}}
 
 
@@ -73,8 +75,8 @@ def every_call(group, device):
     dist.reduce(kept(6), last, group=group)
     dist.broadcast(kept(2, 3).T, last, group=group)
     dist.all_gather([kept(rank + 1) for rank in range(SIZE)], kept(RANK + 1), group=group)
-    dist.all_gather_single(kept(2 * SIZE), kept(2), group=group)
-    dist.reduce_scatter_single(kept(2), kept(2 * SIZE), dist._make_nccl_premul_sum(2.0), group=group)
+    all_gather_single(kept(2 * SIZE), kept(2), group=group)
+    reduce_scatter_single(kept(2), kept(2 * SIZE), dist._make_nccl_premul_sum(2.0), group=group)
     dist.reduce_scatter(kept(RANK + 1), [kept(rank + 1) for rank in range(SIZE)], group=group)
     dist.gather(kept(3), [kept(3) for _ in range(SIZE)] if last == RANK else None, last, group=group)
     dist.scatter(kept(3), [kept(3) + rank for rank in range(SIZE)] if last == RANK else None, last, group=group)
@@ -195,8 +197,8 @@ def test_a_repeated_all_reduce_stays_on_the_gpu(new_group):
 @pytest.mark.parametrize("backend", ["cpu:hpcdist,cuda:nccl", "cuda:gloo,cpu:hpcdist", "cpu:gloo,cuda:hpcdist"])
 @pytest.mark.usefixtures("selects_other_gpus")  # Gloo's threads do
 def test_a_group_may_have_another_backend_for_the_other_device(gloo, new_group, backend):
-    if "nccl" in backend and not nccl.bindings():
-        pytest.skip("needs NCCL")
+    if "nccl" in backend and not (gpus.HAS_OWN_GPU and nccl.bindings()):
+        pytest.skip("needs NCCL, and a GPU for each rank")
     expected, group = losses(ddp, gloo, "cpu"), new_group(backend)
     for device in ("cpu", "cuda"):
         assert losses(ddp, group, device) == pytest.approx(expected, rel=1e-4)
@@ -216,7 +218,7 @@ def test_the_options_of_nccl_are_left_to_it():
 def test_bad_calls_leave_the_group_usable(new_group):
     group = new_group()
     with pytest.raises(RuntimeError, match="must be on one device"):
-        dist.all_gather_single(torch.zeros(SIZE), own(1), group=group)
+        all_gather_single(torch.zeros(SIZE), own(1), group=group)
     with pytest.raises(RuntimeError, match=r"cannot reduce torch\.float8_e4m3fn"):
         dist.all_reduce(own(1, dtype=torch.float8_e4m3fn), group=group)
     with pytest.raises(dist.DistBackendError, match="memory='cuda'"):
@@ -301,7 +303,7 @@ def test_repeated_calls_build_no_views_and_follow_the_stream(new_group, known_aw
         with late_stream():
             whole.add_(torch.arange(6 * SIZE, device="cuda") * turn)
             call(dist.all_reduce, whole)
-            call(dist.reduce_scatter_single, part, whole)
-            call(dist.all_gather_single, whole, part)
+            call(reduce_scatter_single, part, whole)
+            call(all_gather_single, whole, part)
         assert whole.tolist() == [index * turn * SIZE**2 for index in range(6 * SIZE)]
         monkeypatch.setattr(collectives, "view", None)

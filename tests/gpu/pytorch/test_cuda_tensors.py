@@ -22,8 +22,8 @@ PLANS = [
     *({"path": path} for path in gpus.PATHS),
     {"algorithm": "binary_blocks"},
     {"algorithm": "ring", "codec": "topk:1.0"},
-    {"algorithm": "one_kernel"},
-    *([{"algorithm": "nccl"}] if nccl.bindings() else []),
+    *([{"algorithm": "one_kernel"}] if gpus.HAS_OWN_GPU else []),
+    *([{"algorithm": "nccl"}] if gpus.HAS_OWN_GPU and nccl.bindings() else []),
 ]
 
 

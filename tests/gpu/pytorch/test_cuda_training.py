@@ -91,8 +91,8 @@ def technique(name):
 @pytest.mark.parametrize("name", [technique(name) for name in TECHNIQUES])
 def test_technique_gives_the_losses_of_the_cpu_and_resumes_bit_for_bit(shared, name):
     settings, tolerance = TECHNIQUES[name]
-    if name == "nccl" and not nccl.bindings():
-        pytest.skip("needs NCCL")
+    if name == "nccl" and not (gpus.HAS_OWN_GPU and nccl.bindings()):
+        pytest.skip("needs NCCL, and a GPU for each rank")
     settings = BASE | settings | {"partner_dir": str(shared)}
     here = train(shared / "here", **settings | {"algorithm": "auto"})
     there = train(shared / "there", device="cuda", **settings)
