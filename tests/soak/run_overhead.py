@@ -44,7 +44,8 @@ class Training:
 def measure(workers, folder):
     samples = data.TensorDataset(torch.randn(STEPS * BATCH * COMM.size, WIDTH))
     sampler = data.DistributedSampler(samples)
-    loader = data.DataLoader(samples, BATCH, sampler=sampler, num_workers=workers)
+    start = "fork" if workers else None  # Python 3.14's default imports PyTorch again for each round
+    loader = data.DataLoader(samples, BATCH, sampler=sampler, num_workers=workers, multiprocessing_context=start)
     layers = 10
     for _ in range(3):
         layers = max(1, round(layers * STEP_TIME / Training(layers).mean_step(enumerate(loader))))
@@ -56,7 +57,8 @@ def measure(workers, folder):
                 batches = enumerate(loader)
             else:
                 parts = {"model": training.model, "optimizer": training.optimizer}
-                batches = hpcdist.Run(folder / f"{workers}-{number}", save_every=10**6, **parts).enumerate(loader)
+                run = hpcdist.Run(folder / f"{workers}-{number}", save_every=10**6, harmless=["stamps"], **parts)
+                batches = run.enumerate(loader)
             rounds[side].append(training.mean_step(batches))
     ratio = Spread.bounded(np.divide(rounds["run"], rounds["bare"]).tolist())
     times = (digits(1e3 * np.median(rounds[side])) for side in ("run", "bare"))
