@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from types import CodeType
 from typing import Any
 
@@ -13,6 +13,7 @@ from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.kept import VariableKey, pasted_lines, place_of, remedy, with_state
 from hpcdist.sgd.loop.notes import ANYWAY, Problems, RunNotes, diagnostic, or_harmless
 from hpcdist.sgd.loop.parts import Part
+from hpcdist.sgd.loop.resume import Resume
 from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
@@ -195,6 +196,15 @@ class Losses:
             if is_own and any(each.get(key) != digests[key] for each, _ in others):
                 record.setdefault(key[0], []).append(key[1])
         return record
+
+    def values_of_rank_0(self, resume: Resume, saved: Iterable[object], skips_loop: bool) -> Problems:
+        """Return the `differing` values that can change a result on another number of ranks. This is local."""
+        names = self._variables.deciding_values(resume.own.get(VALUES, ()), saved, skips_loop)
+        labels = {name: f"run.values[{name!r}]" for name in names}
+        labels |= {name: name for name in resume.own.get(VARIABLES, ()) if name in self._after_loop or not skips_loop}
+        ranks = len(resume.shared["ranks"])
+        loss = f"differed between the ranks, and all would decide or train with that of rank 0; resume on {ranks} ranks"
+        return {f"{label} {loss}": name for name, label in labels.items()}
 
     def _warn(self, names: list[str], blocking: dict[VariableKey, str]) -> None:
         blockers = [*dict.fromkeys(key.name for key in blocking)]

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from hpcdist.util.notes import log_once
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 logger = logging.getLogger("hpcdist.sgd.loop.driver")
 
@@ -56,6 +59,11 @@ class RunNotes:
         """Log reasons why a resume may not be exact."""
         for text in texts:
             self.say(f"warning: {text}")
+
+
+def unlisted(comm: MPI.Intracomm, problems: Problems, harmless: Collection[str]) -> Problems:
+    """Return the problems of all ranks that are not listed as harmless. Collective."""
+    return {text: name for each in comm.allgather(problems) for text, name in each.items() if name not in harmless}
 
 
 def or_harmless(purpose: str, names: Iterable[str], given: Iterable[str]) -> str:
