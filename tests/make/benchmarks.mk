@@ -121,7 +121,7 @@ bench-onebit: $(TORCH)/.installed build/fashion.h5
 	PATH=$(abspath $(TORCH))/bin:$$PATH PYTHONPATH=tests python -m soak.onebit_accuracy build/fashion.h5 results/methods/onebit
 
 ASYNCHRONY = $(HPCDIST) bench asynchrony $(ON_FASHION)
-# The learning rate is the one that bench-codecs finds for its baseline.
+# The learning rate is the one that bench-large-batches finds for its baseline.
 bench-presets: $(STAMP) build/fashion.h5
 	$(ASYNCHRONY) --epochs 5 --learning-rate 0.2 --ranks 4 --out results/methods/presets
 
