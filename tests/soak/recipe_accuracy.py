@@ -59,11 +59,12 @@ def main(path, folder):
         if grid:
             candidates = [dict(zip(grid, values, strict=True)) for values in product(*grid.values())]
             scores = results_of((x[:cut], y[:cut], x[cut:], y[cut:]), [settings | each for each in candidates])
-            tuning += [(name, each, f"{score:.2f}") for each, (score, _) in zip(candidates, scores, strict=True)]
+            tuning += [(name, str(each), f"{score:.2f}") for each, (score, _) in zip(candidates, scores, strict=True)]
             best = candidates[scores.index(max(scores))]
         accuracies, sent = zip(*results_of(data, [settings | best | {"seed": seed} for seed in SEEDS]), strict=True)
         each_seed = ", ".join(f"{accuracy:.2f}" for accuracy in accuracies)
-        rows.append((name, best, f"{np.mean(accuracies):.2f}", each_seed, f"{sent[0] / 1e6:.1f}" if sent[0] else ""))
+        megabytes = f"{sent[0] / 1e6:.1f}" if sent[0] else ""
+        rows.append((name, str(best), f"{np.mean(accuracies):.2f}", each_seed, megabytes))
         if WORLD.rank == 0:
             print(*rows[-1], flush=True)
     if WORLD.rank == 0:
