@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
-import os
-import stat
-import threading
-from collections import OrderedDict
 from collections.abc import Iterable
 from copy import deepcopy
 from functools import cache
 from itertools import chain
-from pathlib import Path
-from traceback import walk_stack
-from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -25,41 +17,20 @@ from torch.autograd.function import once_differentiable
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from hpcdist.adapters.arrays import to_tensor
+from hpcdist.adapters.expert_saves import Saves, refuse_incomplete_saves
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on, waiting_for_all
-from hpcdist.mpi.comm_cache import ranks_in
-from hpcdist.mpi.network import BOOT_ID
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
-from hpcdist.mpi.world import before_finalize, guard
+from hpcdist.mpi.world import guard
 from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
 from hpcdist.sgd.loop.drift import WITH_EXPERTS
 from hpcdist.util.backoff import is_check_due
-from hpcdist.util.host.mounts import mount_of
-from hpcdist.util.shutdown import fail_at_exit
 
 __all__ = ["ShardedExperts", "clip_grad_norm_", "exclude_from_ddp"]
 
 PASSES_PER_CHECK = 64
-HOW_TO_SAVE = (
-    'Save with hpcdist.Run("out", model=ddp, optimizer=optimizer), from which `hpcdist checkpoint export out model.pt` '
-    "writes the whole state dict"
-)
-SAVED_ALONE = (
-    "rank {} has saved a state_dict(), which has only its own experts, but rank {} has saved none. " + HOW_TO_SAVE
-)
-SAME_FILE = (
-    "ranks {} and {} have both saved a state_dict() to {}, so that file lacks the experts of at least one of them. "
-    + HOW_TO_SAVE
-)
-SAVED = "rank {} has saved experts"
-WROTE = "rank {} has written {}"
-CLUSTER_FILE_SYSTEMS = ("gpfs", "beegfs")  # shared, although their mounts name no server
-# For the check at exit, as world ranks: those that must learn of this rank's save, and those that must have saved too.
-_WATCHING_RANKS: set[int] = set()
-_AWAITED_RANKS: set[int] = set()
-_SAVES_WITH_FILES: set[_Saves] = set()
 # For each DDP model: the layer that keeps samples of its replicated gradients, and the sampled parameters.
 _SAMPLED: WeakKeyDictionary[nn.Module, tuple[ShardedExperts, list[nn.Parameter]]] = WeakKeyDictionary()
 
@@ -80,8 +51,8 @@ class ShardedExperts(nn.Module):
     - Call `exclude_from_ddp` on all ranks after the last change to the model.
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
       and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` is
-      refused. A `torch.save` on only some ranks, or of several ranks to one file, fails one of the next 64 calls, or
-      else the job at its exit.
+      refused. A `torch.save` or safetensors' `save_file` on only some ranks, or of several ranks to one file, fails one
+      of the next 64 calls, or else the job at its exit.
     - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
       ranks.
 
@@ -113,7 +84,7 @@ class ShardedExperts(nn.Module):
         self._was_loaded = False
         self._passes = 0
         OUT_OF_BAND.meet(comm.allgather(OUT_OF_BAND.peer_or_warning(MPI.COMM_WORLD.rank)))
-        self._saves = _Saves(comm, count)
+        self._saves = Saves(comm, count)
         if comm.size > 1:
             self.register_state_dict_post_hook(_watch_state_dict)
         self._samples: dict[int, Tensor] = {}  # of the gradients in each optimizer step, by the pass before it
@@ -190,15 +161,7 @@ class ShardedExperts(nn.Module):
             has_drifted = any(_is_multiple(*own[key], first[key][0]) for key in own.keys() & first.keys())
             reports = self._comm.allgather((has_drifted, self._saves.has_gaps, has_saved, own_files))
         drifted, gaps, saved, files = zip(*reports, strict=True)
-        writers: dict[str, int] = {}
-        for rank, rank_files in enumerate(files):
-            for path, identity in rank_files.items():
-                if identity and (writer := writers.setdefault(identity, rank)) != rank:
-                    _SAVES_WITH_FILES.clear()  # the program has been told
-                    raise ArgumentError(SAME_FILE.format(writer, rank, path))
-        if any(gaps) and not all(saved):
-            _AWAITED_RANKS.clear()  # the program has been told
-            raise ArgumentError(SAVED_ALONE.format(gaps.index(True), saved.index(False)))
+        refuse_incomplete_saves(gaps, saved, files)
         if any(drifted):
             raise ArgumentError(
                 "the ranks have drifted apart, because they have scaled the same gradients by different factors. "
@@ -240,124 +203,8 @@ class ShardedExperts(nn.Module):
         return combined.view(x.shape)
 
 
-class _Saves:
-    """What a rank has saved of a layer. The ranks compare this later, because each may write a file of its own.
-
-    Attributes:
-        has_own: Whether it has pickled any entry of a state dict.
-        has_gaps: Whether `torch.save` has written an empty entry for another rank's trained parameter.
-        files: The `_identity` of each file with such an entry since the last comparison, by its path.
-    """
-
-    has_own = False
-    has_gaps = False
-
-    def __init__(self, comm: MPI.Intracomm, experts: int) -> None:
-        self.files: dict[str, str] = {}
-        ranks = ranks_in(MPI.COMM_WORLD, comm)
-        self._before = ranks[comm.rank - 1]
-        self._after = ranks[(comm.rank + 1) % comm.size]
-        self._is_checked = experts >= comm.size  # a rank without experts need not save
-        _watch_exit()
-
-    def note(self, is_gap: bool) -> None:
-        """Note that an entry has been pickled."""
-        self.has_own = True
-        self.has_gaps |= is_gap
-        _WATCHING_RANKS.add(self._before)
-        if is_gap and self._is_checked:
-            _AWAITED_RANKS.add(self._after)
-
-    def note_file(self, file: object) -> None:
-        """Note that `torch.save` has written an empty entry to `file`, which is its argument."""
-        name = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
-        if isinstance(name, str | os.PathLike) and (path := os.path.abspath(name)) not in self.files:
-            self.files[path] = _identity(Path(path))
-            _SAVES_WITH_FILES.add(self)
-
-    def announcements(self) -> set[tuple[str, int]]:
-        """Return an event for each file, with the world rank that compares it with its own files at exit."""
-        return {(WROTE.format(MPI.COMM_WORLD.rank, identity), self._before) for identity in self.files.values()}
-
-    def problem_with_files(self) -> str:
-        """Return a problem if the next rank has announced one of this rank's files, or ""."""
-        for path, identity in self.files.items():
-            if identity and OUT_OF_BAND.was_announced(WROTE.format(self._after, identity)):
-                return SAME_FILE.format(MPI.COMM_WORLD.rank, self._after, path)
-        return ""
-
-
-def _identity(path: Path) -> str:
-    """Return a text that two ranks have in common only if they mean the same regular file, or "" if that is unknown."""
-    try:
-        status = path.stat()
-        mount = mount_of(path)
-        if mount.server or mount.kind in CLUSTER_FILE_SYSTEMS:
-            file_system = f"{mount.kind} {mount.server}"
-        else:
-            file_system = f"{BOOT_ID.read_text(encoding='ascii').strip()} {status.st_dev}"
-    except OSError:
-        return ""
-    return f"{path.resolve()} {status.st_ino} {file_system}" if stat.S_ISREG(status.st_mode) else ""
-
-
-@cache
-def _watch_exit() -> None:
-    before_finalize(_fail_if_saved_alone)
-
-
-def _fail_if_saved_alone() -> None:
-    """Fail the job if this rank has saved only its own experts, and the next rank has saved none, or to that file."""
-    for event, rank in {event for saves in _SAVES_WITH_FILES for event in saves.announcements()}:
-        OUT_OF_BAND.announce(event, rank)  # before `SAVED`, which ends that rank's wait
-    while _WATCHING_RANKS:
-        OUT_OF_BAND.announce(SAVED.format(MPI.COMM_WORLD.rank), _WATCHING_RANKS.pop())
-    while _AWAITED_RANKS:
-        if OUT_OF_BAND.has_ended_without(SAVED.format(rank := _AWAITED_RANKS.pop()), rank):
-            fail_at_exit(SAVED_ALONE.format(MPI.COMM_WORLD.rank, rank))
-    if problem := next(filter(None, map(_Saves.problem_with_files, _SAVES_WITH_FILES)), ""):
-        fail_at_exit(problem)
-    _SAVES_WITH_FILES.clear()
-
-
-class _Tag:
-    """An attribute of a state dict's tensor that notes when the tensor is pickled."""
-
-    def __init__(self, saves: _Saves, is_gap: bool) -> None:
-        self._saves = saves
-        self._is_gap = is_gap
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> _Tag:
-        return self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # With saves in the background, the other ranks' threads may only be late.
-        is_main = threading.current_thread() is threading.main_thread()
-        frame = _callers("save").get("torch") if self._is_gap else None
-        self._saves.note(frame is not None and is_main)
-        if frame:
-            self._saves.note_file(frame.f_locals.get("f"))
-        return OrderedDict, ()  # which `weights_only` accepts
-
-
 def _watch_state_dict(layer: ShardedExperts, state: dict[str, Any], prefix: str, _: object) -> None:
-    """Refuse `save_pretrained` if it would lose experts, and tag the layer's entries for `torch.save`."""
-    savers = _callers("save_pretrained").keys() & {"transformers", "diffusers", "huggingface_hub", "peft"}
-    for name, parameter in layer.named_parameters():
-        is_missing = parameter.shape != getattr(parameter, WHOLE_SHAPE, parameter.shape)
-        if is_missing and savers and (parameter.requires_grad or savers != {"peft"}):  # PEFT omits frozen weights
-            raise ArgumentError(
-                f"save_pretrained would write {prefix}{name} as an empty tensor, because another rank has that expert. "
-                f"{HOW_TO_SAVE}, or call `save` of jobscripts/torch_moe.py on all ranks"
-            )
-        if type(entry := state.get(prefix + name)) is Tensor:
-            vars(entry)["_hpcdist_tag"] = _Tag(layer._saves, is_missing and parameter.requires_grad)
-
-
-def _callers(function: str) -> dict[str, FrameType]:
-    """Return the innermost frame of each package whose function of this name is on the call stack."""
-    frames = [frame for frame, _ in walk_stack(inspect.currentframe()) if frame.f_code.co_name == function]
-    return {frame.f_globals.get("__name__", "").partition(".")[0]: frame for frame in reversed(frames)}
+    layer._saves.watch(layer.named_parameters(), state, prefix)
 
 
 @cache

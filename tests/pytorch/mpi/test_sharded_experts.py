@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from click.testing import CliRunner
 from mpi4py import MPI
+from safetensors.torch import load_file, save_file
 from support.mixture import loss_of, mixture
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -17,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from torch_models import COMM, RANK, SIZE
 
 import hpcdist
-from hpcdist.adapters import torch_experts
+from hpcdist.adapters import expert_saves
 from hpcdist.adapters.torch_experts import ShardedExperts, clip_grad_norm_, exclude_from_ddp
 from hpcdist.cli.main import main
 from hpcdist.util.host.mounts import Mount
@@ -188,9 +189,11 @@ def test_clipping_returns_pytorchs_norm(norm_type):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("way", ["rank 0", "each rank", "gathered"])
-def test_a_state_dict_that_only_rank_0_saves_is_refused(way):
+@pytest.mark.parametrize("copied", [copy.deepcopy, torch.clone, lambda entry: entry.detach().cpu().clone()])
+def test_a_state_dict_that_only_rank_0_saves_is_refused(way, copied):
     model, file = mixture(COMM), io.BytesIO()
-    state = copy.deepcopy(model.state_dict())
+    state = {key: copied(entry) for key, entry in model.state_dict().items()}
+    model.load_state_dict(state)
     if way == "gathered" and (parts := COMM.gather(state)):
         state = {key: max((part[key] for part in parts), key=torch.numel) for key in state}
     if RANK == 0 or way == "each rank":
@@ -298,8 +301,8 @@ def test_state_dicts_that_are_saved_to_one_file_are_refused(shared_folder, monke
     if way in ("file server", "local disks"):  # each rank is on a host of its own
         (boot_id := shared_folder / f"boot{RANK}").write_text(str(RANK))
         mount = Mount("nfs4", "/", server="files") if way == "file server" else Mount("ext4", "/")
-        monkeypatch.setattr(torch_experts, "BOOT_ID", boot_id)
-        monkeypatch.setattr(torch_experts, "mount_of", lambda path: mount)
+        monkeypatch.setattr(expert_saves, "BOOT_ID", boot_id)
+        monkeypatch.setattr(expert_saves, "mount_of", lambda path: mount)
     model = mixture(COMM)
     path = shared_folder / {"own files": f"{RANK}.pt", "no file": "/dev/null"}.get(way, "model.pt")
     with path.open("wb") if way == "open file" else nullcontext(path) as file:
@@ -307,3 +310,16 @@ def test_state_dicts_that_are_saved_to_one_file_are_refused(shared_folder, monke
     refusal = pytest.raises(hpcdist.ArgumentError, match=r"ranks 0 and 1 have both saved .*model\.pt")
     with refusal if way in ("path", "open file", "file server") else nullcontext():
         loss_of(model, 0)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(("way", "refusal"), [("rank 0", "has saved none"), ("one file", "both saved"), ("own", "")])
+def test_a_save_with_safetensors_is_refused_if_it_loses_experts(shared_folder, way, refusal):
+    model = mixture(COMM)
+    path = shared_folder / (f"{RANK}.safetensors" if way == "own" else "model.safetensors")
+    if RANK == 0 or way != "rank 0":
+        save_file(model.state_dict(), path)
+    with pytest.raises(hpcdist.ArgumentError, match=refusal) if refusal else nullcontext():
+        loss_of(model, 0)
+    if not refusal:
+        torch.testing.assert_close(load_file(path), model.state_dict(), rtol=0, atol=0)
