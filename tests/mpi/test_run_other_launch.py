@@ -141,10 +141,10 @@ def test_another_number_of_ranks_checks_what_the_top_of_the_epoch_computes(share
     on_fewer(resume)
 
 
-def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, **options):
+def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, comm=COMM, **options):
     weights = {"w": np.zeros(1)}
-    with hpcdist.DistributedOptimizer(COMM, weights, "sgd", rate, clip=clip) as optimizer:
-        run = Run(folder, optimizer=optimizer, **options)
+    with hpcdist.DistributedOptimizer(comm, weights, "sgd", rate, clip=clip) as optimizer:
+        run = Run(folder, comm=comm, optimizer=optimizer, **options)
         for _ in [0] if epochs is None else run.epochs(epochs):
             for _ in run.enumerate(range(batches)):
                 optimizer.step({"w": -np.ones(1)})
@@ -168,6 +168,19 @@ def test_a_finished_run_is_not_the_result_of_another_request(shared, first, othe
         finished(descend, shared, **first | other)
     assert finished(descend, shared, **first | other, harmless=[name]) == 3
     assert finished(descend, shared, **first) == 3
+
+
+def test_on_fewer_ranks_a_finished_run_is_only_the_result_of_a_scaled_rate(shared):
+    def launch(comm):
+        growth = comm.size / COMM.size
+        for rate in (0.5, 0.5 * growth, 0.5 * growth**0.5):
+            assert finished(descend, shared, comm=comm, rate=rate) == pytest.approx(3)
+        for other in ({"rate": 5e-05}, {"clip": 9.0}):
+            with pytest.raises(ArgumentError, match="is not the result of this script"):
+                finished(descend, shared, comm=comm, **other)
+
+    finished(descend, shared)
+    on_fewer(launch)
 
 
 def test_a_stopped_run_is_not_the_result_of_fewer_epochs(shared):

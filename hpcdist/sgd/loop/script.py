@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NoReturn
 
@@ -13,6 +15,9 @@ from hpcdist.sgd.loop.notes import Problems, RunNotes, or_harmless, unlisted
 from hpcdist.sgd.loop.resume import Resume
 from hpcdist.sgd.loop.schedule_lengths import schedule_lengths
 from hpcdist.sgd.loop.variables import Variables
+
+NUMBER = re.compile(r"\d+\.?\d*(?:e[-+]\d+)?")
+SCALING_POWERS = (1, 0.5, -1)  # of the number of ranks: the linear rule, the square-root rule, and counts of steps
 
 
 class Script:
@@ -97,10 +102,12 @@ class Script:
             return  # an earlier stage of the script, or a launch that only evaluates
         elif (stored["epoch"], stored["batch"]) > (end, 0):
             problems[f"its loop ends before epoch {end}, but the run has trained that epoch"] = "length"
-        if not resume.is_resized:  # a rate may follow the number of ranks
-            for setting, first in resume.own.get("settings", {}).items():
-                if (now := self._settings.get(setting, first)) != first:
-                    problems[f"it sets {setting} to {now}, but the run had {first}"] = "schedule"
+        growth = self._comm.size / len(stored["ranks"])
+        lengths = schedule_lengths(self._contents.parts)  # they may count the steps of an epoch
+        for setting, first in resume.own.get("settings", {}).items():
+            now = self._settings.get(setting, first)
+            if now != first and not (resume.is_resized and (setting in lengths or _is_scaled(first, now, growth))):
+                problems[f"it sets {setting} to {now}, but the run had {first}"] = "schedule"
         if found := unlisted(self._comm, problems, self._harmless):
             self._fail(
                 f"{resume.checkpoint.path} is not the result of this script: {'; '.join(found)}. To train anew, use "
@@ -122,3 +129,12 @@ class Script:
             if used:
                 self._fail(f"{text}. {or_harmless('resume with the new arrays', used, self._harmless)}")
             self._notes.warn(text)
+
+
+def _is_scaled(first: str, now: str, growth: float) -> bool:
+    """Return whether a setting differs only by a usual rule for `growth` times as many ranks."""
+    numbers = zip(NUMBER.findall(first), NUMBER.findall(now), strict=True)
+    return NUMBER.split(first) == NUMBER.split(now) and all(
+        old == new or any(math.isclose(float(old) * growth**power, float(new), rel_tol=0.1) for power in SCALING_POWERS)
+        for old, new in numbers
+    )
