@@ -28,7 +28,13 @@ from hpcdist.optim.precision import TYPES
 from hpcdist.sgd import tree
 from hpcdist.sgd.reduction import methods
 from hpcdist.sgd.sampler import DistributedSampler, total_steps
-from hpcdist.sgd.setting_warnings import codec_warnings, layer_warnings, momentum_warnings, problem_with_decay
+from hpcdist.sgd.setting_warnings import (
+    codec_warnings,
+    layer_warnings,
+    momentum_warnings,
+    problem_with_codec,
+    problem_with_decay,
+)
 from hpcdist.util.ranges import Natural, finite, one_of, violations
 
 Finite = Annotated[float, finite()]
@@ -86,6 +92,13 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
     return arrays
 
 
+def problem_with_new_run(settings: Settings, layers: Sequence[LayerRange], sampler: DistributedSampler | None) -> str:
+    """Return why a run would be trained without a setting that it names, or "". A stored run may continue."""
+    if problem := problem_with_decay(settings.weight_decay, layers):
+        return problem
+    return "" if sampler is None else problem_with_codec(settings.codec, settings.warmup, total_steps(sampler))
+
+
 def setting_warnings(
     settings: Settings, layers: Sequence[LayerRange], sampler: DistributedSampler | None, ranks: int
 ) -> Iterator[str]:
@@ -94,7 +107,7 @@ def setting_warnings(
     momentum = given["betas"][0] if "betas" in given else given.get("momentum")
     yield from momentum_warnings(settings.optimizer, momentum, settings.schedule, settings.codec)
     yield from layer_warnings(settings.optimizer, layers)
-    if problem := problem_with_decay(settings.weight_decay, layers):
+    if problem := problem_with_new_run(settings, layers, sampler):
         yield f"warning: {problem}"
     steps = None if sampler is None else total_steps(sampler)
     if steps is not None and settings.warmup >= steps:
@@ -102,7 +115,7 @@ def setting_warnings(
     if settings.schedule == NOISE_SCALE_POLICY and ranks == 1:
         yield f"warning: the schedule {NOISE_SCALE_POLICY} has no effect on one rank"
     if settings.codec:
-        yield from codec_warnings(settings.codec, methods.first_step(settings.codec, settings.warmup), steps, ranks)
+        yield from codec_warnings(settings.codec, ranks)
 
 
 def as_array(leaf: Any) -> Any:

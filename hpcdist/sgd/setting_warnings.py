@@ -39,15 +39,20 @@ def momentum_warnings(optimizer: str, momentum: float | None, schedule: str, cod
         )
 
 
-def codec_warnings(codec: str, first_step: int, steps: int | None, replicas: int) -> Iterator[str]:
-    """Warn if a codec that is to begin with `first_step` never does in a run of `steps`."""
+def codec_warnings(codec: str, replicas: int) -> Iterator[str]:
+    """Warn if there is no message to compress."""
     if replicas == 1:
         yield f"warning: the codec {codec} compresses no message, because the model has only one replica"
-    elif steps is not None and steps < first_step:
-        yield (
-            f"warning: the codec {codec} never starts: its first step is {first_step}, after twice the warm-up, and "
-            f"the run has {steps}; shorten the warm-up"
+
+
+def problem_with_codec(codec: str, warmup: int, steps: int) -> str:
+    """Return a problem if a synchronous run of `steps` would end before its codec starts, or ""."""
+    if codec and steps < (first_step := methods.first_step(codec, warmup)):
+        return (
+            f"the codec {codec} never starts: its first step is {first_step}, after twice the warm-up, and the run has "
+            f"{steps}; shorten the warm-up, or leave the codec out"
         )
+    return ""
 
 
 def layer_warnings(optimizer: str, layers: Iterable[LayerRange]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from hpcdist.data.sample_source import VALIDATION
 from hpcdist.errors import SettingError
 from hpcdist.optim.layers import layers_of
-from hpcdist.sgd.setting_warnings import problem_with_decay
+from hpcdist.sgd.setting_warnings import problem_with_codec, problem_with_decay
 from hpcdist.train.method import RunState
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.util.user_code import names_code
@@ -33,6 +33,8 @@ def objections(state: RunState) -> Iterator[str]:
     is_decay_given = config.weight_decay != Config.weight_decay
     # `shapes` describes the whole model, even on a rank that holds only a pipeline stage or some experts.
     if is_decay_given and (problem := problem_with_decay(config.weight_decay, layers_of(state.model.shapes))):
+        yield problem
+    if not config.preset and (problem := problem_with_codec(config.codec, config.warmup, state.total_steps)):
         yield problem
     if config.rules:
         from hpcdist.train.asynchrony.presets import rule_objections

@@ -1,7 +1,6 @@
 """A run says which method it uses, each setting takes effect or draws a warning, and a stored run keeps its rule."""
 
 import io
-import logging
 
 import numpy as np
 import pytest
@@ -10,11 +9,10 @@ from rich.console import Console
 from support.train_folders import cache
 from support.training import losses, rows, summary, train
 
-from hpcdist import AgreedError, DistributedOptimizer, DistributedSampler
+from hpcdist import AgreedError, ArgumentError, DistributedOptimizer, DistributedSampler
 from hpcdist.optim.choice import OPTIMIZERS
 from hpcdist.optim.policy import POLICIES
 from hpcdist.sgd.reduction.methods import METHODS
-from hpcdist.util import notes
 
 __all__ = ["cache"]  # fixtures
 
@@ -28,13 +26,6 @@ def printed(out, **settings):
     text = io.StringIO()
     train(out, console=Console(file=text, width=999), **settings)
     return COMM.bcast(text.getvalue())
-
-
-@pytest.fixture
-def warnings(caplog):
-    notes.forget()
-    with caplog.at_level(logging.WARNING):
-        yield lambda: COMM.bcast(caplog.text)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +57,6 @@ def test_a_preset_sends_one_bit_and_learns(shared):
 @pytest.mark.parametrize(
     ("settings", "warning"),
     [
-        ({"codec": "topk", "warmup": 15}, "the codec topk never starts: its first step is 31"),
         ({"codec": "onebit", "momentum": 0.9}, "at a momentum of 0.9"),
         ({"policy": "one-cycle", "optimizer": "sgd"}, "also for sgd"),
     ],
@@ -125,7 +115,16 @@ def test_each_setting_changes_the_weights_or_is_named(shared, method):
             assert output.count("no effect") > usual.count("no effect"), name
 
 
-def test_an_optimizer_warns_if_its_codec_never_starts(warnings):
+def test_a_run_whose_codec_never_starts_is_refused(shared):
+    with pytest.raises(AgreedError, match="the codec topk never starts: its first step is 31"):
+        printed(shared / "run", codec="topk", warmup=15)
+
+
+def test_an_optimizer_whose_codec_never_starts_refuses_its_first_step():
     sampler = DistributedSampler(COMM, 60, 6)
-    DistributedOptimizer(COMM, [np.zeros(9, "f")], "sgd", 1.0, sampler=sampler, codec="topk", warmup=5).close()
-    assert "never starts: its first step is 11, after twice the warm-up, and the run has 10" in warnings()
+    weights = [np.zeros(9, "f")]
+    with DistributedOptimizer(COMM, weights, "sgd", 1.0, sampler=sampler, codec="topk", warmup=5) as optimizer:
+        next(iter(sampler))
+        with pytest.raises(ArgumentError, match="its first step is 11, after twice the warm-up, and the run has 10"):
+            optimizer.step([np.ones(9, "f")])
+    assert not weights[0].any()
