@@ -30,7 +30,7 @@ compiled-code: $(STAMP)
 	$(HPCDIST) precompile
 
 # Without a path, pytest takes the list in tests/support/main_job.py.
-.PHONY: test-main test-main-gpu test-first-gpu-commands
+.PHONY: test-main early-emulation test-main-gpu test-first-gpu-commands
 ALONE := test_the_study_prints_what_the_readme_shows
 test-main: MARKS := -m main
 test-main: $(STAMP)
@@ -38,6 +38,10 @@ test-main: $(STAMP)
 	$(BIN)/python -m pytest -q $(MARKS) -k $(ALONE) tests/jobs/test_pages.py
 	n=3; $(call on_ranks,)
 	n=6; $(call on_ranks,tests/mpi/test_explicit.py tests/mpi/test_pipelined_blocks.py)
+
+# Install the emulation while test-main runs. If that fails, test-main-gpu repeats it and shows the error.
+early-emulation: $(STAMP)
+	@command -v nvidia-smi >/dev/null || ! command -v g++ >/dev/null || nice $(MAKE) $(CUPY)/.emulated >/dev/null 2>&1 || true
 
 test-main-gpu: $(STAMP)
 	@if $(has_gpu); then $(MAKE) --no-print-directory test-first-gpu-commands GPU_BIN=$(BIN); \
