@@ -97,6 +97,56 @@ def test_parts_values_targets_and_clocks_are_not_named(shared, caplog):
     assert "warning" not in COMM.bcast(caplog.text)
 
 
+@pytest.mark.parametrize("unit", [1e-9, 1, 1e9])
+def test_a_number_that_only_resembles_a_reading_of_a_clock_is_not_reset(shared, unit):
+    def train(folder, tick):
+        w = np.zeros(1)
+        rate = 0.01
+        run = Run(folder, w=w)
+        for _ in run.enumerate(range(4)):
+            w += rate
+            rate = unit * COMM.bcast(time.monotonic())
+            tick(run)
+
+    stopped(train, shared, 2, COMM)
+    with pytest.raises(hpcdist.ArgumentError, match="rate would be reset"):
+        finished(train, shared)
+
+
+def test_clocks_in_copies_keys_and_attributes_are_not_named(shared, caplog):
+    class Timer:
+        def restart(self):
+            self.began = time.process_time()
+
+    timer = Timer()
+    timer.restart()
+    previous, marks = time.perf_counter(), {"step": time.monotonic()}
+    run = Run(shared, save_every=1, w=np.zeros(1))
+    for _ in run.enumerate(range(3)):
+        latest = time.perf_counter()
+        assert latest >= previous
+        previous = latest
+        marks["step"] = time.monotonic()
+        timer.restart()
+    assert "warning" not in COMM.bcast(caplog.text)
+
+
+def test_the_target_of_a_loop_around_the_run_is_watched(shared):
+    def sweep(folder, tick):
+        for rate in (0.5,):
+            w = np.zeros(1)
+            run = Run(folder, w=w)
+            for _ in run.epochs(3):
+                for _ in run.enumerate(range(2)):
+                    w += rate
+                    tick(run)
+                rate *= 0.5
+
+    stopped(sweep, shared, 3, COMM)
+    with pytest.raises(hpcdist.ArgumentError, match="rate would be reset"):
+        finished(sweep, shared)
+
+
 def test_variables_that_are_listed_as_harmless_are_not_named(shared, caplog):
     names = "best hidden meter of_epoch on_last_rank options.warm order rate recent rng"
     finished(careless, shared, harmless=names.split())

@@ -10,7 +10,6 @@ import inspect
 import math
 import random
 import sys
-import time
 import weakref
 from argparse import Namespace
 from collections import Counter, deque
@@ -30,6 +29,7 @@ import xxhash
 
 from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.batches import fingerprint
+from hpcdist.sgd.loop.clocks import Clocks
 from hpcdist.sgd.loop.counters import OwnCount, counts_of
 from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at, places_of
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
@@ -41,7 +41,6 @@ from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None), np.generic, datetime)
-CLOCKS = (time.time, time.perf_counter, time.monotonic, time.process_time)
 DEPTH = 4  # of containers and objects within a variable
 ITEMS = 64  # of a container within a variable
 UNPICKLED = " (unpickled)"  # such arrays have their own digest, because that of 0.11.0 leaves them out
@@ -113,7 +112,7 @@ class Variables:
         self._companions: set[str] = set()  # see `Flow`
         self._bound: dict[CodeType, set[str]] = {}  # the variables that a function had when its loop began
         self._reads: dict[CodeType, set[str]] = {}  # the others that it may read before it assigns them
-        self._clocks = [clock() for clock in CLOCKS]
+        self._clocks = Clocks()
         self._visits: Counter[str] = Counter()  # by variable, in one summary
         self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
         self.named: list[str] = []
@@ -418,6 +417,11 @@ class Variables:
         def is_copy(name: str, mark: object) -> bool:
             return name in self._values or any(part.get(name, part) is mark for part in entries)
 
+        def is_time(path: tuple) -> bool:
+            owner = variables.get(_root(path[0]))
+            file = _file_of(type(owner)) if _has_attributes(owner) else ""
+            return self._clocks.is_reading(now[path], (*path[0].split("."), *path[1:]), (loop.code.co_filename, file))
+
         now = self._summary(frame, self._saved, names)
         variables = variables_of(frame)
         if entries:
@@ -425,25 +429,15 @@ class Variables:
         changed: dict[str, set[Place]] = {}
         for path, mark in loop.before.items():
             name = path[0]
-            has_changed = now.get(path, mark) != mark and not self._is_time(mark, now[path])
+            has_changed = now.get(path, mark) != mark and not is_time(path)
             if has_changed and not is_copy(name.rpartition(".")[2], now[path]) and not self.is_harmless(name):
                 keys = _changed_keys(_found(variables, name), path, loop.before)
                 changed.setdefault(name, set()).update((*name.split("."), *key) for key in keys)
         return changed
 
-    def _is_time(self, before: object, now: object) -> bool:
-        """Return whether a variable holds a reading of a clock since the run began, in seconds or nanoseconds."""
-        if not isinstance(now, int | float):
-            return isinstance(now, datetime)
-        had_reading = isinstance(before, int | float) and 0 < before < now
-        for began, clock in zip(self._clocks, CLOCKS, strict=True):
-            is_reading = any(math.floor(began) <= unit * now <= clock() for unit in (1, 1e-9))
-            if is_reading and (clock is time.time or (had_reading and (isinstance(now, float) or now > 1e9))):
-                return True  # the other clocks begin near 0, where sums and counters are too
-        return False
-
     def _summary(self, frame: FrameType, saved: set[int], names: Collection[str] | None = None) -> Summary:
-        targets = _loop_targets(frame.f_code)
+        code, line = (self._loops[0].code, self._loops[0].line) if self._loops else (frame.f_code, frame.f_lineno)
+        targets = _loop_targets(frame.f_code, line if frame.f_code is code else 0)
         summary: Summary = {}
         if names is not None and not names:
             return summary
@@ -619,13 +613,13 @@ def _has_kept_locals(frame: FrameType) -> bool:
 
 
 @cache
-def _loop_targets(code: CodeType) -> set[str]:
-    """Return the variables that the `for` statements of `code` assign."""
+def _loop_targets(code: CodeType, first: int) -> set[str]:
+    """Return the variables that the `for` statements of `code` assign from the line `first` on."""
     targets: set[str] = set()
     pending = 0  # values that the latest FOR_ITER has left to be stored
     for each in dis.get_instructions(code):
         if each.opname == "FOR_ITER":
-            pending = 1
+            pending = int((getattr(each.positions, "lineno", None) or first) >= first)
         elif pending and each.opname.startswith("UNPACK"):
             count = each.arg or 0
             pending += count - 1 if each.opname == "UNPACK_SEQUENCE" else count % 256 + count // 256
@@ -686,12 +680,16 @@ def _is_among(value: Any, ids: set[int]) -> bool:
     return id(value) in ids or (_has_attributes(value) and id(vars(value)) in ids)
 
 
+def _file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+
+
 def _has_visible_state(value: Any) -> bool:
     """Return whether `value` is the program's own object, or offers to be saved, unlike a logger or a progress bar."""
     if not _has_attributes(value):
         return False
     kind = type(value)
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
+    file = _file_of(kind)
     is_own = kind.__module__ == "__main__" or (file and not (file.startswith(LIBRARIES) or "-packages/" in file))
     is_hpcdists = kind.__module__.startswith("hpcdist.")
     return bool(is_own and not is_hpcdists) or hasattr(kind, "state_dict") or kind in (Namespace, SimpleNamespace)
