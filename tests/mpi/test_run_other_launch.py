@@ -141,9 +141,9 @@ def test_another_number_of_ranks_checks_what_the_top_of_the_epoch_computes(share
     on_fewer(resume)
 
 
-def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, comm=COMM, **options):
-    weights = {"w": np.zeros(1)}
-    with hpcdist.DistributedOptimizer(comm, weights, "sgd", rate, clip=clip) as optimizer:
+def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, codec="", comm=COMM, **options):
+    weights = {"w": np.zeros(1, np.float32)}
+    with hpcdist.DistributedOptimizer(comm, weights, "sgd", rate, clip=clip, codec=codec) as optimizer:
         run = Run(folder, comm=comm, optimizer=optimizer, **options)
         for _ in [0] if epochs is None else run.epochs(epochs):
             for _ in run.enumerate(range(batches)):
@@ -158,6 +158,7 @@ def descend(folder, tick, epochs=3, rate=0.5, batches=2, clip=0.0, comm=COMM, **
         ({}, {"epochs": 2}, "ends before epoch 2", "length"),
         ({}, {"rate": 0.25}, r"learning_rate of optimizer to 0.25, but the run had 0.5", "schedule"),
         ({}, {"clip": 9.0}, "clip of optimizer", "schedule"),
+        ({"codec": "float16"}, {"codec": "bfloat16"}, "codec", "schedule"),
         ({"epochs": None, "batches": 6}, {"batches": 4}, "has 4 batches, but the run had 6", "length"),
         ({"epochs": None, "batches": 6}, {"rate": 1}, "learning_rate", "schedule"),
     ],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
+from itertools import islice
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -12,10 +13,11 @@ from mpi4py import MPI
 
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on
-from hpcdist.sgd.loop.batches import BatchSource, Epoch, source_of
+from hpcdist.sgd.loop.batches import ITEMS, BatchSource, Epoch, LoaderData, source_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Absent, Part, ValuesPart, named_objects, part_of
 from hpcdist.sgd.loop.private_names import check_private_names
+from hpcdist.sgd.loop.schedule_settings import schedule_arguments
 from hpcdist.sgd.loop.seeds import is_generator
 from hpcdist.sgd.loop.storage import STEP_STATE
 from hpcdist.sgd.optimizer import DistributedOptimizer
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
     from hpcdist.sgd.loop.torch_loader import Loaders
     from hpcdist.sgd.loop.torch_step import StepState
 
-OVERRIDDEN = ("momentum", "nesterov", "betas", "eps")  # of PyTorch's optimizers
+# Settings of PyTorch's optimizers: the first two follow the script's edits, and the others choose an implementation.
+NOT_COMPARED = ("lr", "weight_decay", "foreach", "fused", "capturable", "differentiable")
 
 
 class RunContents:
@@ -95,19 +98,22 @@ class RunContents:
         return put_back
 
     def scripts_settings(self) -> dict[str, str]:
-        """Return the optimizers' settings as the script has given them, as texts by their descriptions."""
+        """Return the settings of the optimizers and schedulers before a restore, as texts by their descriptions."""
         own = ((name, part.given) for name, part in self.parts.items() if isinstance(part.given, DistributedOptimizer))
         settings = {f"{key} of {name}": value for name, optimizer in own for key, value in optimizer._method.items()}
         settings |= self.torch.settings if self.torch else {}
         return {setting: str(value) for setting, value in settings.items()} | self.overridden_settings()
 
     def overridden_settings(self) -> dict[str, str]:
-        """Return those `scripts_settings` that a restore replaces, even if the script has edited them."""
+        """Return the present values of those `scripts_settings` that a restore may replace, even edited ones."""
         optimizers = self.torch.optimizers.items() if self.torch else ()
-        defaults = {name: getattr(optimizer, "defaults", {}) for name, optimizer in optimizers}
-        return {
-            f"{key} of {name}": str(each[key]) for name, each in defaults.items() for key in OVERRIDDEN if key in each
-        }
+        settings = schedule_arguments(self.parts)
+        for name, optimizer in optimizers:
+            for key, default in getattr(optimizer, "defaults", {}).items():
+                if key not in NOT_COMPARED and isinstance(default, int | float | str | tuple):
+                    by_group = dict.fromkeys(str(group.get(key, default)) for group in optimizer.param_groups)
+                    settings[f"{key} of {name}"] = " and ".join(by_group)
+        return settings
 
     @diagnostic("the data sets", set)
     def subsets_among(self, objects: Iterable[Any]) -> set[tuple[int, str]]:
@@ -117,6 +123,16 @@ class RunContents:
         from hpcdist.sgd.loop.torch_loader import subsets_in
 
         return {subset for each in objects for subset in subsets_in(each)}
+
+    @diagnostic("the loaders", set)
+    def loaders_among(self, objects: Iterable[Any]) -> set[LoaderData]:
+        """Return the `BatchSource.data` of PyTorch's loaders among `objects`, and in the small dicts among them."""
+        if not self.torch:
+            return set()
+        from hpcdist.sgd.loop.torch_loader import data_of
+
+        groups = (islice(each.values(), ITEMS) if type(each) is dict else [each] for each in objects)
+        return {found for group in groups for each in group if (found := data_of(each))}
 
     def updates(self) -> int:
         """Return the number of steps that the optimizers have taken."""

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
 from mpi4py import MPI
 
-from hpcdist.sgd.loop.batches import BatchSource
+from hpcdist.sgd.loop.batches import BatchSource, LoaderData
 from hpcdist.sgd.loop.contents import RunContents
 from hpcdist.sgd.loop.notes import Problems, RunNotes, or_harmless, unlisted
 from hpcdist.sgd.loop.resume import Resume
-from hpcdist.sgd.loop.schedule_lengths import schedule_lengths
+from hpcdist.sgd.loop.schedule_settings import schedule_lengths
 from hpcdist.sgd.loop.variables import Variables
 
 NUMBER = re.compile(r"\d+\.?\d*(?:e[-+]\d+)?")
-SCALING_POWERS = (1, 0.5, -1)  # of the number of ranks: the linear rule, the square-root rule, and counts of steps
+RATE_POWERS = (1, 0.5)  # of the number of ranks: the linear rule and the square-root rule
 
 
 class Script:
@@ -50,15 +50,20 @@ class Script:
         self._settings = contents.scripts_settings() | schedule_lengths(contents.parts)
         self._subsets: set[tuple[int, str]] = set()  # the `BatchSource.split` of the variables before the loop
         self._trained_subsets: set[tuple[int, str]] = set()  # those of them that the loop has drawn from
+        self._loaders: set[LoaderData] = set()  # likewise
+        self._trained_loaders: set[LoaderData] = set()
 
-    def watch_data(self, objects: Iterable[Any]) -> None:
-        """Note the splits among the objects that exist when the loop begins."""
+    def watch_data(self, objects: Collection[Any]) -> None:
+        """Note the splits and the loaders among the objects that exist when the loop begins."""
         self._subsets = self._contents.subsets_among(objects)
+        self._loaders = self._contents.loaders_among(objects)
 
     def note_source(self, source: BatchSource) -> None:
-        """Note which of those splits an epoch trains on."""
+        """Note which of those an epoch trains on."""
         if self._subsets:
             self._trained_subsets.update(self._subsets.intersection(source.split()))
+        if self._loaders and not self._trained_loaders:
+            self._trained_loaders = self._loaders.intersection([source.data()])
 
     def record(self) -> dict[str, Any]:
         """Return this rank's metadata for a save."""
@@ -67,22 +72,56 @@ class Script:
             record |= {"array samples": samples, "array shapes": self._variables.array_shapes()}
         if self._trained_subsets:
             record["subsets"] = [[*subset] for subset in sorted(self._trained_subsets)]
+        for loader in self._trained_loaders:
+            record["loader"] = [*loader]
         return record
 
     def ignored_edits(self, resume: Resume) -> Problems:
         """Return the script's edited settings that the restore has replaced."""
-        edits = []
-        for setting, stored in schedule_lengths(self._contents.parts).items():
-            if (given := self._settings.get(setting, stored)) != stored:
-                edits.append(f"the script sets {setting} to {given}, but the schedule keeps its stored {stored}")
-        if resume.is_resized:  # a schedule may count the steps of an epoch
-            self._notes.warn(*edits)
-            edits.clear()
-        for setting in self._contents.overridden_settings():
-            given = self._settings[setting]
-            if (stored := resume.own.get("settings", {}).get(setting, given)) != given:
-                edits.append(f"the script sets {setting} to {given}, but the optimizer keeps its stored {stored}")
-        return {f"{text}; to change it, assign it inside the inner loop": "schedule" for text in edits}
+        replaced = {}
+        lengths = schedule_lengths(self._contents.parts)
+        for setting, restored in (lengths | self._contents.overridden_settings()).items():
+            given = self._settings.get(setting, restored)
+            # The loop may have changed a setting itself, so the stored run's script is the reference.
+            first = restored if setting in lengths else resume.own.get("settings", {}).get(setting, given)
+            if given not in (first, restored):
+                replaced[setting] = first
+        problems = {}
+        for setting, first in replaced.items():
+            owner = "schedule" if setting in lengths else "restored state"
+            text = f"the script sets {setting} to {self._settings[setting]}, but the {owner} keeps its stored {first}"
+            if self._follows_ranks(resume, setting, first):
+                self._notes.warn(text)
+            else:
+                problems[f"{text}; to change it, assign it inside the inner loop"] = "schedule"
+        return problems
+
+    def _follows_ranks(self, resume: Resume, setting: str, first: str) -> bool:
+        """Return whether a setting differs from the `first` one only by a usual rule for the new number of ranks."""
+        now = self._settings[setting]
+        if not resume.is_resized or NUMBER.split(first) != NUMBER.split(now):
+            return False
+        growth = self._comm.size / len(resume.shared["ranks"])
+        powers = () if setting in schedule_lengths(self._contents.parts) else RATE_POWERS
+        pairs = zip(map(float, NUMBER.findall(first)), map(float, NUMBER.findall(now)), strict=True)
+        return all(
+            _is_divided(old, new, growth) or any(math.isclose(old * growth**power, new) for power in powers)
+            for old, new in pairs
+            if old != new
+        )
+
+    def _other_loader(self, resume: Resume) -> Problems:
+        """Return a problem if the script has loaders, and none of them is like the one that the run was trained on."""
+        if "loader" not in resume.own or not self._loaders:
+            return {}
+        stored = LoaderData(*resume.own["loader"])
+        growth = self._comm.size / len(resume.shared["ranks"])
+        sizes = {loader.samples for loader in self._loaders}
+        has_size = stored.samples in sizes or any(_is_divided(stored.samples, size, growth) for size in sizes)
+        if stored in self._loaders or (resume.is_resized and has_size):  # each rank may have its own part of the data
+            return {}
+        has_shape = any(loader[:2] == stored[:2] for loader in self._loaders)
+        return {f"the run had {stored}, and {'their values differ' if has_shape else 'no loader has that'}": "data"}
 
     def refuse_other_request(self, resume: Resume, epochs: range | None, end: int) -> None:
         """Refuse to skip the loop, if the restored parts are not the result of what the script now asks for.
@@ -102,12 +141,11 @@ class Script:
             return  # an earlier stage of the script, or a launch that only evaluates
         elif (stored["epoch"], stored["batch"]) > (end, 0):
             problems[f"its loop ends before epoch {end}, but the run has trained that epoch"] = "length"
-        growth = self._comm.size / len(stored["ranks"])
-        lengths = schedule_lengths(self._contents.parts)  # they may count the steps of an epoch
         for setting, first in resume.own.get("settings", {}).items():
             now = self._settings.get(setting, first)
-            if now != first and not (resume.is_resized and (setting in lengths or _is_scaled(first, now, growth))):
+            if now != first and not self._follows_ranks(resume, setting, first):
                 problems[f"it sets {setting} to {now}, but the run had {first}"] = "schedule"
+        problems |= self._other_loader(resume)
         if found := unlisted(self._comm, problems, self._harmless):
             self._fail(
                 f"{resume.checkpoint.path} is not the result of this script: {'; '.join(found)}. To train anew, use "
@@ -131,10 +169,6 @@ class Script:
             self._notes.warn(text)
 
 
-def _is_scaled(first: str, now: str, growth: float) -> bool:
-    """Return whether a setting differs only by a usual rule for `growth` times as many ranks."""
-    numbers = zip(NUMBER.findall(first), NUMBER.findall(now), strict=True)
-    return NUMBER.split(first) == NUMBER.split(now) and all(
-        old == new or any(math.isclose(float(old) * growth**power, float(new), rel_tol=0.1) for power in SCALING_POWERS)
-        for old, new in numbers
-    )
+def _is_divided(old: float, new: float, growth: float) -> bool:
+    """Return whether a rounded count of steps or samples becomes `new` on `growth` times as many ranks."""
+    return (old - new) * (growth - 1) > 0 and math.isclose(old / growth, new, rel_tol=1 / 3)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sized
 from contextlib import contextmanager
 from itertools import chain, islice
 from numbers import Integral
@@ -20,9 +20,10 @@ import numpy as np
 from torch.utils import data
 
 from hpcdist.errors import ArgumentError
-from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, BatchSource, Drawn, Epoch, Sampled, fingerprint
+from hpcdist.sgd.loop.batches import UNSEEDED_WORKERS, BatchSource, Drawn, Epoch, LoaderData, Sampled, fingerprint
 from hpcdist.sgd.loop.migration import may_repeat_first_order
 from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.samples import sample_of_tensor
 from hpcdist.sgd.loop.seeds import is_generator, seeded
 from hpcdist.sgd.sampler import DistributedSampler
 from hpcdist.util.child_processes import OnArrival
@@ -163,6 +164,19 @@ def _subsets(dataset: Any, depth: int = 4) -> Iterator[tuple[int, str]]:
                 yield from _subsets(inner, depth - 1)
 
 
+@diagnostic("the data set", lambda: None)
+def data_of(value: Any) -> LoaderData | None:
+    """Return the `BatchSource.data` of a loader, and None for any other object."""
+    if not issubclass(type(value), data.DataLoader):
+        return None
+    dataset = value.dataset
+    if isinstance(dataset, data.IterableDataset) or not isinstance(dataset, Sized):
+        return None
+    whole = dataset.dataset if isinstance(dataset, data.Subset) else dataset
+    tensors = whole.tensors if isinstance(whole, data.TensorDataset) else ()
+    return LoaderData(len(dataset), value.batch_size, fingerprint([*map(sample_of_tensor, tensors)]))
+
+
 class Streamed(BatchSource):
     """A DataLoader that decides on its batches itself. Accelerate's counts its epochs, and may shuffle by that."""
 
@@ -203,6 +217,9 @@ class _Loaded(BatchSource):
 
     def split(self) -> list[tuple[int, str]]:
         return subsets_in(self._loader)
+
+    def data(self) -> LoaderData | None:
+        return data_of(self._loader)
 
     def mark(self, upcoming: Drawn | None) -> dict[str, Any]:
         return self._order.mark(upcoming)

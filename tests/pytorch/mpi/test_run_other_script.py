@@ -1,6 +1,8 @@
 """A finished PyTorch run, and a script with another split or other settings."""
 
 import pytest
+from mpi4py import MPI
+from support.run_cases import finished, stopped
 from support.train_folders import shared
 
 from hpcdist import ArgumentError, Run
@@ -10,6 +12,8 @@ torch = pytest.importorskip("torch")
 __all__ = ["shared"]
 
 pytestmark = pytest.mark.mpi
+
+COMM = MPI.COMM_WORLD
 
 
 def train(folder, epochs=2, seed=0, momentum=0.9, length=4, resamples=False):
@@ -46,3 +50,63 @@ def test_a_finished_run_is_neither_reported_nor_extended_after_an_edit(shared, e
 def test_each_epoch_may_choose_its_own_subset(shared):
     train(shared / "run", resamples=True)
     assert train(shared / "run", 3, seed=1, resamples=True) == train(shared / "whole", 3, resamples=True)
+
+
+def fit(folder, tick, schedule=None, rms=None, samples=8, slope=2, batch=4, epochs=2, **options):
+    torch.manual_seed(0)
+    data = torch.utils.data
+    loaders = {"train": data.DataLoader(data.TensorDataset(slope * torch.linspace(0, 1, samples)[:, None]), batch)}
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.RMSprop([{"params": model.parameters(), **(rms or {})}], 0.1)
+    kind, *arguments = schedule or ("StepLR", 3)
+    scheduler = getattr(torch.optim.lr_scheduler, kind)(optimizer, *arguments)
+    run = Run(folder, model=model, optimizer=optimizer, scheduler=scheduler, **options)
+    for _ in run.epochs(epochs):
+        for _, (x,) in run.enumerate(loaders["train"]):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+            scheduler.step()
+            if kind == "ExponentialLR":
+                scheduler.gamma *= 0.5
+            tick(run)
+    return model.weight.item()
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize(
+    ("first", "edit", "cause"),
+    [
+        (("StepLR", 3), {"schedule": ("StepLR", 2)}, "step_size of scheduler to 2"),
+        (("ExponentialLR", 0.9), {"schedule": ("ExponentialLR", 0.5)}, "gamma of scheduler to 0.5"),
+        (("CosineAnnealingWarmRestarts", 2), {"schedule": ("CosineAnnealingWarmRestarts", 2, 3)}, "T_mult"),
+        (("OneCycleLR", 1, 9, None, None, 0.3), {"schedule": ("OneCycleLR", 1, 9, None, None, 0.5)}, "pct_start"),
+        (("StepLR", 3), {"rms": {"alpha": 0.5}}, "alpha of optimizer to 0.5"),
+    ],
+)
+def test_an_edited_setting_that_the_restore_would_replace_is_refused(shared, is_finished, first, edit, cause):
+    expected = finished(fit, shared / "whole", schedule=first)
+    folder = shared / ("whole" if is_finished else "stopped")
+    if not is_finished:
+        stopped(fit, folder, 2, COMM, schedule=first)
+    with pytest.raises(ArgumentError, match=cause):
+        finished(fit, folder, **{"schedule": first} | edit)
+    assert finished(fit, folder, schedule=first) == expected
+
+
+@pytest.mark.parametrize("edit", [{"samples": 12}, {"batch": 2}, {"slope": 3}])
+def test_a_finished_run_is_not_the_result_of_another_loader(shared, edit):
+    expected = finished(fit, shared)
+    with pytest.raises(ArgumentError, match="the run had 8 samples in batches of 4"):
+        finished(fit, shared, **edit)
+    assert finished(fit, shared, **edit, harmless=["data"]) == finished(fit, shared) == expected
+
+
+@pytest.mark.mpi(min_size=2)
+def test_on_more_ranks_a_schedule_may_only_have_fewer_steps(shared):
+    if COMM.rank == 0:
+        finished(fit, shared, schedule=("CosineAnnealingLR", 12), comm=MPI.COMM_SELF)
+    COMM.Barrier()
+    with pytest.raises(ArgumentError, match="T_max of scheduler to 24"):
+        finished(fit, shared, schedule=("CosineAnnealingLR", 24), epochs=4)
+    finished(fit, shared, schedule=("CosineAnnealingLR", 12 // COMM.size), epochs=4)
