@@ -37,6 +37,7 @@ from hpcdist.train.data_import import (
     training_table,
 )
 from hpcdist.train.inputs import TOKEN_MODELS, closed_on_error, match_checkpoint, open_data, open_dataset
+from hpcdist.train.saving.migration import scores_excerpts
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.util import typed_json
 from hpcdist.util.caches import user_cache
@@ -49,6 +50,8 @@ from hpcdist.util.user_code import names_code
 if TYPE_CHECKING:
     from hpcdist.data.from_code import CodeDataset
     from hpcdist.data.tables.table_options import TableOptions
+
+UNCHECKED = "warning: {} was not checked for training samples, because only files can be compared"
 
 
 def open_for_evaluation(
@@ -73,7 +76,8 @@ def open_for_evaluation(
         samples = open_code(comm, config, metadata)
         with closed_on_error(samples):
             on_all(comm, lambda: _check_same_split(samples, config, metadata))
-        return samples, []
+        is_own = _is_own_function(config.data, metadata["configuration"]["data"])
+        return samples, [] if is_own else [UNCHECKED.format(config.data)]
     path = on_root(comm, lambda: _file_for_evaluation(config, metadata))
     is_imported = path != GivenPath(config.data)
     data = open_dataset(comm, config, path, None, metadata, test_only=is_imported)
@@ -130,8 +134,7 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
     learned: int | None = 0
     if not (is_other_split or own in BUILTIN_DATASETS or names_code(own)):
         learned = _learned_samples(data, name, replace(config, data=own, encoding=""), stored)
-    # The stored runs of earlier releases still give their scores on a part that the user has cut from the source.
-    is_excerpt = ORIGIN not in trained and sum(data.sizes.values()) < (learned or 0)
+    is_excerpt = scores_excerpts(stored) and sum(data.sizes.values()) < (learned or 0)
     if is_other_split or (learned and not is_excerpt):
         own_test_set = "" if name == own else ", or omit --data to score the run's own test set"
         raise DataError(
@@ -142,6 +145,8 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
     cause = migration.why_digest_may_differ(stored, name)
     if is_excerpt:
         warnings.append(f"warning: the model was trained on samples of {name}, so these are no test scores")
+    elif names_code(own) or own in BUILTIN_DATASETS:
+        warnings.append(UNCHECKED.format(name))
     elif cause and Path(name).name == Path(own).name:
         warnings.append(f"warning: {name} gives other samples than in training, so some may have been learned{cause}")
     elif learned is None and not is_same_source:

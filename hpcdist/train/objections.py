@@ -16,8 +16,8 @@ from hpcdist.util.user_code import names_code
 def objections(state: RunState) -> Iterator[str]:
     """Yield each reason why a run would not train or score what its user has asked for, with the remedy.
 
-    They refuse a new run. A stored run has its meaning already, so it resumes with them as warnings. Those to its
-    model refuse it too if the code of the model or the loss has changed.
+    They refuse a new run, and the resume of one that had none. Any other stored run has its meaning already, so it
+    resumes with them as warnings, unless they concern its model and the code of the model or the loss has changed.
     """
     config, data = state.config, state.data
     yield from data.objections

@@ -120,6 +120,12 @@ def test_a_run_whose_codec_never_starts_is_refused(shared):
         printed(shared / "run", codec="topk", warmup=15)
 
 
+def test_a_resume_that_would_draw_an_objection_is_refused(shared):
+    printed(shared / "run", steps=5, warmup=15)
+    with pytest.raises(AgreedError, match="the codec topk never starts"):
+        printed(shared / "run", steps=10, warmup=15, codec="topk", resume="auto")
+
+
 def test_an_optimizer_whose_codec_never_starts_refuses_its_first_step():
     sampler = DistributedSampler(COMM, 60, 6)
     weights = [np.zeros(9, "f")]

@@ -120,13 +120,14 @@ def test_evaluate_warns_of_edited_code():
     ("flags", "reason"),
     [
         ("--epochs 4 --data other.h5 --allow-changed-data", "was scored on other data"),
-        ("--epochs 4 --metric accuracy --model ./line.py:Line", "was chosen for the lowest validation loss"),
+        ("--epochs 4 --metric metric.py:count", "was chosen for the lowest validation loss"),
         ("--steps 5", "lies beyond the run's new end"),
     ],
 )
 def test_best_checkpoint_that_cannot_be_compared_is_moved_aside(flags, reason):
     write_data("other.h5", seed=1)
-    common = "--validation 0.1 --checkpoint-every 4 --epochs 3"
+    Path("metric.py").write_text("count = lambda outputs, targets: len(targets)\n")
+    common = "--model softmax --validation 0.1 --checkpoint-every 4 --epochs 3"
     with killed_after(7):
         launch(common)
     best = files("run/best/step-00000006")

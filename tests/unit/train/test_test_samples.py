@@ -352,3 +352,25 @@ def test_a_few_training_samples_are_no_test_set():
     assert LEARNED in hpcdist("evaluate run --data learned.npz", code=1)
     save("new.npz", np.vstack([x[:1], -x[1:]]), y)
     assert scores("new.npz")[0] == 3
+
+
+def test_a_small_part_of_a_hand_written_training_file_is_refused():
+    for name, learned, tested in (("own.h5", slice(150), slice(150, 200)), ("part.h5", slice(50, 90), slice(50))):
+        with h5py.File(name, "w") as file:
+            file.update({"train/x": X[learned], "train/y": Y[learned], "test/x": X[tested], "test/y": Y[tested]})
+    hpcdist(f"{TRAIN} own.h5")
+    assert LEARNED in hpcdist("evaluate run --data part.h5", code=1)
+
+
+def test_data_that_cannot_be_compared_with_a_function_is_reported_as_unchecked():
+    save("d.npz")
+    Path("made.py").write_text(
+        "import numpy as np\n"
+        "samples = [*zip(*np.load('d.npz').values())]\n"
+        "def data(): return samples[:150], samples[150:]\n"
+        "def other(): return samples[150:], samples[:50]\n"
+    )
+    hpcdist(f"{TRAIN} made.py:data")
+    assert "not checked" not in hpcdist("evaluate run --data made.py:data")
+    for data in ("made.py:other", "d.npz"):
+        assert f"{data} was not checked for training samples" in hpcdist(f"evaluate run --data {data}")
