@@ -71,6 +71,12 @@ def test_a_sum_of_each_rank_beside_equal_weights_draws_only_a_warning(shared, ca
     assert "drifted apart in total" in text
 
 
+def test_one_differing_array_among_the_parameters_is_refused(shared, caplog):
+    params = {"w": np.zeros(3), "b": np.zeros(3)}
+    with pytest.raises(ArgumentError, match="such as params/b"):
+        warnings_of(shared, caplog, lambda run: np.add(params["b"], own() + 1, out=params["b"]), params=params)
+
+
 def test_a_write_to_the_optimizers_weights_on_one_rank_is_found(shared, caplog):
     weights = {"w": np.zeros(3)}
     with DistributedOptimizer(COMM, weights, "sgd", 0.1) as optimizer:

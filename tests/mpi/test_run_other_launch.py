@@ -1,6 +1,6 @@
 """A launch that differs from the stored run: another number of ranks, fewer epochs, or another rate."""
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import numpy as np
 import pytest
@@ -10,6 +10,7 @@ from support.train_folders import shared
 
 import hpcdist
 from hpcdist import ArgumentError, Run
+from hpcdist.sgd.loop import driver
 
 __all__ = ["shared"]
 
@@ -302,3 +303,111 @@ def test_gradients_that_a_step_writes_only_in_part_stop_a_resume(shared, name):
     stopped(train, shared, 2, COMM)
     with pytest.raises(ArgumentError, match=f"{name} would be reset"):
         finished(train, shared)
+
+
+def sampling(folder, tick, steps=0, epochs=3, comm=COMM, harmless=(), **order):
+    """Return a number that depends on all samples and their order. An epoch has 4 steps."""
+    sampler = hpcdist.DistributedSampler(comm, **{"samples": 40, "batch": 10} | order, epochs=epochs)
+    run = Run(folder, comm=comm, harmless=harmless, values={"total": 0})
+    for _ in run.epochs(epochs):
+        for _, indices in run.enumerate(sampler):
+            run.values.total += run.step * comm.allreduce(int(indices.sum()))
+            tick(run)
+            if run.step == steps:
+                break
+        if run.step == steps:
+            break
+    run.finish()
+    return run.values.total
+
+
+@pytest.mark.parametrize("order", [{"seed": 1}, {"samples": 50}])
+def test_another_number_of_ranks_refuses_another_order(shared, order):
+    expected = finished(sampling, shared / "whole")
+
+    def resume(comm):
+        with pytest.raises(ArgumentError, match="the sampler's order differs"):
+            finished(sampling, shared / "run", comm=comm, **order)
+        assert finished(sampling, shared / "run", comm=comm) == expected
+
+    stopped(sampling, shared / "run", 6, COMM)
+    on_fewer(resume)
+
+
+@pytest.mark.parametrize("order", [{"seed": 1}, {"samples": 50}, {"batch": 20}])
+def test_a_finished_run_is_not_the_result_of_another_sampler(shared, order):
+    expected = finished(sampling, shared)
+    with pytest.raises(ArgumentError, match="the run had 40 samples in batches of 10"):
+        finished(sampling, shared, **order)
+    assert finished(sampling, shared) == expected
+
+
+@pytest.mark.parametrize(
+    ("steps", "epochs", "cause"),
+    [(11, 3, "has another limit"), (3, 3, "has another limit"), (6, 4, "past that limit"), (11, 4, "rest of that")],
+)
+def test_a_run_that_ended_at_a_limit_of_steps_is_not_the_result_of_another(shared, steps, epochs, cause):
+    expected = finished(sampling, shared, steps=6)
+    with pytest.raises(ArgumentError, match=rf'(?s)after step 6, and .*{cause}.*harmless=\["length"\]'):
+        finished(sampling, shared, steps=steps, epochs=epochs)
+    assert finished(sampling, shared, steps=6) == expected
+
+
+def test_a_limit_at_the_end_of_an_epoch_may_be_raised(shared):
+    finished(sampling, shared / "run", steps=8, epochs=2)
+    assert finished(sampling, shared / "run", steps=11) == finished(sampling, shared / "whole", steps=11)
+
+
+def count_to_six(run, error):
+    for _ in run.epochs(2):
+        for _ in run.enumerate(range(3)):
+            run.values.count += 1
+            if error and run.step == 4:
+                raise error
+
+
+def in_finally(run, error):
+    try:
+        count_to_six(run, error)
+    finally:
+        run.finish()
+
+
+def in_exit_stack(run, error):
+    with ExitStack() as stack:
+        stack.callback(run.finish)
+        count_to_six(run, error)
+
+
+def before_raise(run, error):
+    try:
+        count_to_six(run, error)
+    except BaseException:
+        run.finish()
+        raise
+
+
+@pytest.mark.parametrize("error", [OSError(), SystemExit(3)])
+@pytest.mark.parametrize("train", [in_finally, in_exit_stack, before_raise])
+def test_a_finish_while_an_error_passes_leaves_the_run_unfinished(shared, monkeypatch, train, error):
+    monkeypatch.setattr(driver.atexit, "register", lambda function: None)
+    with pytest.raises(type(error)):
+        train(Run(shared, save_every=2, values={"count": 0}), error)
+    run = Run(shared, values={"count": 0})
+    assert run.step == 2
+    train(run, None)
+    assert run.values.count == 6
+
+
+def test_a_handled_exception_or_a_clean_exit_may_end_the_run(shared):
+    run = Run(shared / "handled", values={"count": 0})
+    try:
+        count_to_six(run, StopIteration())
+    except StopIteration:
+        run.finish()
+    with pytest.raises(SystemExit):
+        in_finally(Run(shared / "exit", values={"count": 0}), SystemExit(0))
+    for folder in ("handled", "exit"):
+        run = Run(shared / folder, values={"count": 0})
+        count_to_six(run, None)
+        assert run.values.count == 4

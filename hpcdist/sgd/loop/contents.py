@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
-from itertools import islice
+from itertools import chain, islice
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,7 @@ from mpi4py import MPI
 
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on
-from hpcdist.sgd.loop.batches import ITEMS, BatchSource, Epoch, LoaderData, source_of
+from hpcdist.sgd.loop.batches import ITEMS, BatchSource, Epoch, LoaderData, data_of_sampler, source_of
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Absent, Part, ValuesPart, named_objects, part_of
 from hpcdist.sgd.loop.private_names import check_private_names
@@ -126,13 +126,14 @@ class RunContents:
 
     @diagnostic("the loaders", set)
     def loaders_among(self, objects: Iterable[Any]) -> set[LoaderData]:
-        """Return the `BatchSource.data` of PyTorch's loaders among `objects`, and in the small dicts among them."""
-        if not self.torch:
-            return set()
-        from hpcdist.sgd.loop.torch_loader import data_of
+        """Return the `BatchSource.data` of the loaders among `objects`, and in the small dicts among them."""
+        readers = [data_of_sampler]
+        if self.torch:
+            from hpcdist.sgd.loop.torch_loader import data_of
 
+            readers.append(data_of)
         groups = (islice(each.values(), ITEMS) if type(each) is dict else [each] for each in objects)
-        return {found for group in groups for each in group if (found := data_of(each))}
+        return {found for each in chain.from_iterable(groups) for read in readers if (found := read(each))}
 
     def updates(self) -> int:
         """Return the number of steps that the optimizers have taken."""

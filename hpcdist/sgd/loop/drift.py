@@ -17,6 +17,7 @@ from hpcdist.sgd.optimizer import DistributedOptimizer
 
 # Outside a module, only its name shows that an array holds BatchNorm's statistics or a codec's residual.
 PER_RANK = re.compile(r"(^|[/._])((running|moving)_(mean|var)|batch_stats/|residuals?($|/))")
+MODEL = re.compile(r"(^|/)(model|params|parameters|weights)($|/)")
 USUAL_CAUSE = (
     "Usually the initial weights were not broadcast, a gradient is not all-reduced, or the ranks' learning rates differ"
 )
@@ -61,7 +62,7 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     """Name the parts whose weights differ, unless they are a pipeline's stages.
 
     A plain array could also be a rank's own sum or hidden state. It counts as the model if no module or optimizer has
-    that, and if it has differed from the start, or all other arrays differ too.
+    that, and if its name says so, it has differed from the start, or all other arrays differ too.
     """
     arrays, differing, at_start, constant, unlike = comparison
     if not differing - {OUTLINE}:
@@ -80,7 +81,8 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
         return Drift()
     models = {name for name, part in parts.items() if part.is_module or isinstance(part.given, DistributedOptimizer)}
     if not models:
-        models = {owners[path] for path in drifted if len(drifted) == len(owners) or path in at_start}
+        is_all = len(drifted) == len(owners)
+        models = {owners[path] for path in drifted if is_all or path in at_start or MODEL.search(path)}
     examples = {owners[path]: path for path in reversed(drifted)}
     listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
     cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE

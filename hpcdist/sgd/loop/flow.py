@@ -13,7 +13,7 @@ import inspect
 import linecache
 import re
 import sysconfig
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -377,7 +377,7 @@ def computed_from(
         if place and place[-1] in FORMS:
             return False
         holders = [_object(place[:end], scope) for end in range(1, len(place) + 1)]
-        is_step = place[1:] and place[-1] == "step" and _is_run(holders[-2])
+        is_step = place[1:] and place[-1] == "step" and is_run(holders[-2])
         if is_step or any(map(is_state, holders)) or (place and scope.code is code and _below(computed, place)):
             return True
         if place and depth and inspect.isfunction(function := holders[-1]):
@@ -389,7 +389,7 @@ def computed_from(
         return any(reads(child, scope, depth) for child in children if child)
 
     scope = _Scope(code, objects)
-    nodes = (node for statement in _statements_of(code) for node in ast.walk(statement) if isinstance(node, ast.stmt))
+    nodes = (node for node in nodes_of(code) if isinstance(node, ast.stmt))
     for node in sorted((node for node in nodes if node.lineno in lines), key=lambda node: node.lineno):
         match node:
             case ast.Assign(targets, value):
@@ -411,11 +411,11 @@ def computed_from(
 def places_of(values: Mapping[str, Any], code: CodeType, objects: Mapping[str, Any]) -> set[Place]:
     """Return the places through which a function reaches `values`, those of a `Run`."""
     scope = _Scope(code, objects)
-    named = {_place(node) for statement in _statements_of(code) for node in ast.walk(statement)}
+    named = {_place(node) for node in nodes_of(code)}
     return {each for place in named for each in (place, (*place, "values")) if _object(each, scope) is values}
 
 
-def _is_run(value: Any) -> bool:
+def is_run(value: Any) -> bool:
     """Return whether `value` is a `Run`, whose module imports this one."""
     return any(kind.__module__ == "hpcdist.sgd.loop.run" for kind in type(value).__mro__)
 
@@ -498,14 +498,14 @@ def _end_of_header(node: ast.stmt) -> int:
 @cache
 def loop_at(code: CodeType, line: int) -> ast.For | None:
     """Return the `for` statement whose header has this line."""
-    loops = (each for statement in _statements_of(code) for each in ast.walk(statement) if isinstance(each, ast.For))
+    loops = (each for each in nodes_of(code) if isinstance(each, ast.For))
     return next((each for each in loops if each.lineno <= line <= _end_of_header(each)), None)
 
 
 @cache
 def assigned_once(code: CodeType, name: str) -> ast.expr | None:
     """Return the expression that a variable is assigned, if the function has no other source for it."""
-    nodes = [each for statement in _statements_of(code) for each in ast.walk(statement)]
+    nodes = [*nodes_of(code)]
     stores = [
         each for each in nodes if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store)
     ]
@@ -516,8 +516,14 @@ def assigned_once(code: CodeType, name: str) -> ast.expr | None:
 
 @cache
 def _is_assigned(code: CodeType, name: str) -> bool:
-    nodes = (each for statement in _statements_of(code) for each in ast.walk(statement))
+    nodes = nodes_of(code)
     return any(isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store) for each in nodes)
+
+
+def nodes_of(code: CodeType) -> Iterator[ast.AST]:
+    """Yield the syntax nodes of the program's own function or module."""
+    for statement in _statements_of(code):
+        yield from ast.walk(statement)
 
 
 @cache

@@ -53,8 +53,8 @@ class Run:
 
     To detect ranks that drift apart, the run compares the parameters of modules, and other floating-point arrays that
     have one shape on all ranks. A plain array that could be a rank's own sum draws only a warning: that is the case if
-    a module or a `DistributedOptimizer` holds the model, or if the array began equal and another one stays equal. These
-    are not compared:
+    a module or a `DistributedOptimizer` holds the model, or if the array began equal, another one stays equal, and its
+    path has none of the names `model`, `params`, `parameters` and `weights`. These are not compared:
 
     - `values`, `PerRank`, shards, random states, modules' buffers and the state of PyTorch's optimizers;
     - BatchNorm's statistics and codecs' residuals, by the names `running_mean`, `running_var`, `moving_mean`,
@@ -197,7 +197,8 @@ class Run:
     def finish(self) -> None:
         """End the run with a last checkpoint after a `break`. A loop that reaches its end has done this already.
 
-        A process that exits with unsaved steps and without this call fails.
+        A process that exits with unsaved steps and without this call fails. While an error passes, as in `finally`,
+        this does nothing, so that the same command resumes from the latest checkpoint.
 
         If no loop has begun, as in a script that only evaluates, this saves nothing and restores the signal handlers.
         """

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from types import CodeType
 from typing import Any, NoReturn
 
 from mpi4py import MPI
 
 from hpcdist.sgd.loop.batches import BatchSource, LoaderData
 from hpcdist.sgd.loop.contents import RunContents
+from hpcdist.sgd.loop.early_ends import step_limits
 from hpcdist.sgd.loop.notes import Problems, RunNotes, or_harmless, unlisted
 from hpcdist.sgd.loop.resume import Resume
 from hpcdist.sgd.loop.schedule_settings import schedule_lengths
@@ -52,11 +54,38 @@ class Script:
         self._trained_subsets: set[tuple[int, str]] = set()  # those of them that the loop has drawn from
         self._loaders: set[LoaderData] = set()  # likewise
         self._trained_loaders: set[LoaderData] = set()
+        self._step_limits: set[int] = set()
+        self._end_record: dict[str, bool] = {}
 
-    def watch_data(self, objects: Collection[Any]) -> None:
-        """Note the splits and the loaders among the objects that exist when the loop begins."""
-        self._subsets = self._contents.subsets_among(objects)
-        self._loaders = self._contents.loaders_among(objects)
+    def watch(self, code: CodeType, variables: Mapping[str, Any]) -> None:
+        """Note the splits, the loaders and the limits of steps in the function whose loop begins."""
+        self._subsets = self._contents.subsets_among(variables.values())
+        self._loaders = self._contents.loaders_among(variables.values())
+        self._step_limits = step_limits(code, variables)
+
+    def note_end(self, step: int, cuts_epoch: bool) -> None:
+        """Note that the run ends after `step`, and whether it leaves out the rest of an epoch."""
+        if step in self._step_limits:
+            self._end_record = {"at step limit": True, "cuts epoch": cuts_epoch}
+
+    def refuse_other_step_limit(self, resume: Resume, is_complete: bool) -> None:
+        """Refuse if the run ended at the script's limit of steps, and cannot give the result for the present one."""
+        if not resume.own.get("at step limit"):
+            return
+        step = resume.checkpoint.step
+        has_same_limit = step in self._step_limits
+        if is_complete:
+            cause = "" if has_same_limit else "the script now has another limit"
+        elif has_same_limit:
+            cause = "the script would continue past that limit"
+        else:
+            cause = "a continuation would leave out the rest of that epoch" if resume.own["cuts epoch"] else ""
+        if found := unlisted(self._comm, {cause: "length"} if cause else {}, self._harmless):
+            purpose = "use the stored result" if is_complete else "continue all the same"
+            self._fail(
+                f"the run ended with a break after step {step}, and {'; '.join(found)}. To train anew, use another "
+                f"folder. {or_harmless(purpose, found.values(), self._harmless)}"
+            )
 
     def note_source(self, source: BatchSource) -> None:
         """Note which of those an epoch trains on."""
@@ -67,7 +96,7 @@ class Script:
 
     def record(self) -> dict[str, Any]:
         """Return this rank's metadata for a save."""
-        record: dict[str, Any] = {"settings": self._settings}
+        record: dict[str, Any] = {"settings": self._settings, **self._end_record}
         if samples := self._variables.array_samples():
             record |= {"array samples": samples, "array shapes": self._variables.array_shapes()}
         if self._trained_subsets:
@@ -121,7 +150,8 @@ class Script:
         if stored in self._loaders or (resume.is_resized and has_size):  # each rank may have its own part of the data
             return {}
         has_shape = any(loader[:2] == stored[:2] for loader in self._loaders)
-        return {f"the run had {stored}, and {'their values differ' if has_shape else 'no loader has that'}": "data"}
+        difference = "their values or their order differ" if has_shape else "no loader has that"
+        return {f"the run had {stored}, and {difference}": "data"}
 
     def refuse_other_request(self, resume: Resume, epochs: range | None, end: int) -> None:
         """Refuse to skip the loop, if the restored parts are not the result of what the script now asks for.
