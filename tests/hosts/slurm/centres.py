@@ -35,7 +35,7 @@ GPUS = 2  # per host, with one core each
 def provided(variable):
     """Return the environment that the Makefile names in `variable`. Skip the test without it."""
     if not os.environ.get(variable):
-        pytest.skip(f"`make test-soak` provides {variable}")
+        pytest.skip(f"`make test-soak` or `make stops-soak` provides {variable}")
     return Path(os.environ[variable]).resolve()
 
 

@@ -22,7 +22,7 @@ REPORT_DEVICES = """
 import os, pathlib, cupy, hpcdist
 hpcdist.select_gpu()
 from mpi4py import MPI
-devices = cupy.cuda.Device().pci_bus_id, os.environ["UCX_NET_DEVICES"], os.environ["CUDA_VISIBLE_DEVICES"]
+devices = cupy.cuda.Device().pci_bus_id, os.environ.get("UCX_NET_DEVICES", "all"), os.environ["CUDA_VISIBLE_DEVICES"]
 pathlib.Path(f"devices-{MPI.COMM_WORLD.rank}").write_text(" ".join(devices))
 """
 
@@ -65,13 +65,14 @@ def test_a_line_of_the_readme_needs_only_account_partition_and_shape(tmp_path, p
 
 
 @pytest.mark.soak
-def test_each_rank_gets_the_gpu_and_the_nic_next_to_its_core(tmp_path):
+def test_each_rank_gets_the_gpu_next_to_its_core_and_the_nics_of_both_choices(tmp_path):
     with reversed_gpus(tmp_path) as site:
         site.completed(
             site.sbatch("--nodes=2", *GPUS_WITH_CORES, "jobscripts/job.sbatch", "python", "-c", REPORT_DEVICES)
         )
     devices = [path.read_text() for path in sorted(tmp_path.glob("devices-*"))]
-    assert devices == ["0000:02:00.0 mlx5_1:1 0,1", "0000:01:00.0 mlx5_0:1 0,1"] * 2
+    # HPCDIST_GPU and LOCAL_RANK select different GPUs here, and a script may follow either.
+    assert devices == ["0000:02:00.0 all 0,1", "0000:01:00.0 all 0,1"] * 2
 
 
 @pytest.mark.soak
