@@ -358,6 +358,21 @@ def test_a_limit_at_the_end_of_an_epoch_may_be_raised(shared):
     assert finished(sampling, shared / "run", steps=11) == finished(sampling, shared / "whole", steps=11)
 
 
+def test_each_stage_in_one_folder_may_have_a_limit_of_steps(shared):
+    def stages():
+        for first, end, steps in ((0, 2, 5), (2, 4, 9)):
+            run = Run(shared)
+            for _ in run.epochs(first, end):
+                for _ in run.enumerate(range(3)):
+                    if run.step == steps:
+                        break
+            run.finish()
+        return run.step
+
+    assert stages() == stages() == 9
+    assert [*Run(shared).epochs(0)] == []
+
+
 def count_to_six(run, error):
     for _ in run.epochs(2):
         for _ in run.enumerate(range(3)):
