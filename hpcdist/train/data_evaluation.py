@@ -37,7 +37,7 @@ from hpcdist.train.data_import import (
     training_table,
 )
 from hpcdist.train.inputs import TOKEN_MODELS, closed_on_error, match_checkpoint, open_data, open_dataset
-from hpcdist.train.saving.migration import scores_excerpts
+from hpcdist.train.saving.migration import scores_with_warning
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.util import typed_json
 from hpcdist.util.caches import user_cache
@@ -75,9 +75,7 @@ def open_for_evaluation(
     if names_code(config.data):
         samples = open_code(comm, config, metadata)
         with closed_on_error(samples):
-            on_all(comm, lambda: _check_same_split(samples, config, metadata))
-        is_own = _is_own_function(config.data, metadata["configuration"]["data"])
-        return samples, [] if is_own else [UNCHECKED.format(config.data)]
+            return samples, on_all(comm, lambda: _function_warnings(samples, config, metadata))
     path = on_root(comm, lambda: _file_for_evaluation(config, metadata))
     is_imported = path != GivenPath(config.data)
     data = open_dataset(comm, config, path, None, metadata, test_only=is_imported)
@@ -96,15 +94,24 @@ def open_for_evaluation(
     return data, [printable(as_note(note)) for note in notes]
 
 
-def _check_same_split(data: CodeDataset, config: Config, stored: Mapping[str, Any]) -> None:
-    """Raise `DataError` if the run's own data function now returns other samples, as after an unseeded split."""
+def _function_warnings(data: CodeDataset, config: Config, stored: Mapping[str, Any]) -> list[str]:
+    """Return the warnings about data from a function.
+
+    Raises:
+        DataError: The run's own function now returns other samples, as after an unseeded split.
+    """
     trained = stored["configuration"]
-    is_own = _is_own_function(config.data, trained["data"]) and trained["collate"] == config.collate
-    if is_own and data.is_repeatable and data.digest != stored["data"]["digest"]:
-        raise DataError(
-            f"{config.data} returns other samples than in training, so its test set may have been learned; seed its "
-            "split, and train again. To score other samples on purpose, return them from a function with another name"
-        )
+    if not _is_own_function(config.data, trained["data"]):
+        return [UNCHECKED.format(config.data)]
+    if trained["collate"] != config.collate or not data.is_repeatable or data.digest == stored["data"]["digest"]:
+        return []
+    problem = f"{config.data} returns other samples than in training, so its test set may have been learned"
+    if scores_with_warning(stored):
+        return [f"warning: {problem}"]
+    raise DataError(
+        f"{problem}; seed its split, and train again. To score other samples on purpose, or numbers that this "
+        "processor rounds differently, return them from a function with another name"
+    )
 
 
 def _is_own_function(given: str, own: str) -> bool:
@@ -134,7 +141,7 @@ def _other_data_warnings(data: Dataset, config: Config, stored: Mapping[str, Any
     learned: int | None = 0
     if not (is_other_split or own in BUILTIN_DATASETS or names_code(own)):
         learned = _learned_samples(data, name, replace(config, data=own, encoding=""), stored)
-    is_excerpt = scores_excerpts(stored) and sum(data.sizes.values()) < (learned or 0)
+    is_excerpt = scores_with_warning(stored) and sum(data.sizes.values()) < (learned or 0)
     if is_other_split or (learned and not is_excerpt):
         own_test_set = "" if name == own else ", or omit --data to score the run's own test set"
         raise DataError(

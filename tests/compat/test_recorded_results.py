@@ -53,6 +53,15 @@ def test_evaluation_gives_the_scores_of_the_run(run):
     check_evaluation(run)
 
 
+def test_a_data_function_that_rounds_differently_is_scored_with_a_warning():
+    code = Path("numpy_model.py")
+    rounding = "\nexact = data\ndata = lambda: [(x, y * (1 + 1e-6)) for x, y in exact()]\n"
+    code.write_text(code.read_text() + rounding)
+    output = hpcdist("evaluate", "runs/numpy", "--model", "numpy_model.py:Line", "--data", "numpy_model.py:data")
+    assert "warning: numpy_model.py:data returns other samples than in training" in output
+    assert f"test loss {summary('runs/numpy')['test_loss']:.4f}" in output
+
+
 def test_evaluation_matches_columns_and_classes_by_name():
     loss, accuracy = evaluate("runs/scaled-csv", "--data", "sources/reordered.csv")
     check_recorded("sources/reordered.csv", 1e-3, loss=loss, accuracy=accuracy)
