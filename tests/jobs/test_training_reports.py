@@ -25,7 +25,8 @@ def measured(folder, name, *options):
 @pytest.mark.digits
 @pytest.mark.parametrize("group", training.CASES)
 def test_training_compares_each_case_with_the_baseline(tmp_path, group):
-    rows = measured(tmp_path, "training", "--only", group, "--data", "digits", "--epochs", "1", "--seeds", "1")
+    epochs = "7" if group == "codecs" else "1"  # a codec starts in step 81
+    rows = measured(tmp_path, "training", "--only", group, "--data", "digits", "--epochs", epochs, "--seeds", "1")
     pictures = ["large-batches.png"] if group == training.LARGE_BATCHES else []
     for picture in pictures:
         assert rows.pop() == {PICTURE: picture}

@@ -48,6 +48,7 @@ model, data, loss, collate, metric = task.model, task.data, task.criterion(), ta
 """
 # The refusals that a drawn case can deserve.
 REFUSALS = (
+    "never starts",
     "cannot train on fewer than 2 samples",
     "--drop-last leaves no batch",
     "--pp cannot cut",
