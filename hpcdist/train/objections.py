@@ -34,7 +34,8 @@ def objections(state: RunState) -> Iterator[str]:
     # `shapes` describes the whole model, even on a rank that holds only a pipeline stage or some experts.
     if is_decay_given and (problem := problem_with_decay(config.weight_decay, layers_of(state.model.shapes))):
         yield problem
-    if not config.preset and (problem := problem_with_codec(config.codec, config.warmup, state.total_steps)):
+    compresses_late = config.codec and not config.preset
+    if compresses_late and (problem := problem_with_codec(config.codec, config.warmup, state.total_steps)):
         yield problem
     if config.rules:
         from hpcdist.train.asynchrony.presets import rule_objections
