@@ -223,7 +223,13 @@ def test_a_gpu_holds_one_copy_of_only_its_own_layers(shared, monkeypatch, pp, mo
 
 @pytest.mark.parametrize(
     "settings",
-    [pytest.param({}, marks=sample), {"split": True}, {"precision": "float16"}, {"codec": "topk:0.5"}, {"pp": 2}],
+    [
+        pytest.param({}, marks=sample),
+        {"split": True},
+        {"precision": "float16"},
+        {"codec": "topk:0.5", "warmup": 0},
+        {"pp": 2},
+    ],
     ids=str,
 )
 @pytest.mark.ranks(2)
