@@ -48,7 +48,7 @@ _SAVES_WITH_FILES: set[Saves] = set()
 
 
 class Saves:
-    """What a rank has saved of a layer. The ranks compare this later, because each may write a file of its own.
+    """A rank's saves of one layer. The ranks compare them later, because each may write a file of its own.
 
     Attributes:
         has_own: Whether it has pickled any entry of a state dict.

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import ast
-import linecache
 import math
 import re
 import time
 from collections.abc import Iterable
 from datetime import datetime
 from functools import cache
+from itertools import product
+
+from hpcdist.sgd.loop.flow import tree_of
 
 RELATIVE_CLOCKS = (time.perf_counter, time.monotonic, time.process_time)
 CLOCK_NAME = re.compile(r"time|clock|counter|monotonic|now", re.IGNORECASE)
@@ -34,15 +36,14 @@ class Clocks:
         clocks = [clock for clock, began in self._began.items() if any(began <= each <= clock() for each in seconds)]
         if time.time in clocks:
             return True
-        return bool(clocks) and not set[object]().union(*map(_assigned_from_clocks, files)).isdisjoint(names)
+        return bool(clocks) and any(name in _assigned_from_clocks(file) for name, file in product(names, files))
 
 
 @cache
 def _assigned_from_clocks(file: str) -> set[str]:
     """Return the variables, attributes and keys to which a file assigns the result of a clock, or a copy of one."""
-    nodes = ast.walk(ast.parse("".join(linecache.getlines(file))))
     pairs: list[tuple[ast.expr, ast.expr]] = []
-    for node in nodes:
+    for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.Assign | ast.AnnAssign) and node.value:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 values = getattr(node.value, "elts", [node.value])

@@ -531,13 +531,18 @@ def _statements_of(code: CodeType) -> list[ast.stmt]:
     """Return the body of the program's own function or module, or nothing for a library's or one without source."""
     if code.co_filename.startswith(LIBRARIES) or "-packages/" in code.co_filename:
         return []
-    tree = _parsed("".join(linecache.getlines(code.co_filename)))
+    tree = tree_of(code.co_filename)
     if code.co_name == "<module>":
         return tree.body
     for node in (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef) and each.name == code.co_name):
         if (node.decorator_list[0].lineno if node.decorator_list else node.lineno) == code.co_firstlineno:
             return node.body
     return []
+
+
+def tree_of(file: str) -> ast.Module:
+    """Return the syntax tree of a source file, which is empty if the file is missing."""
+    return _parsed("".join(linecache.getlines(file)))
 
 
 _parsed = cache(ast.parse)

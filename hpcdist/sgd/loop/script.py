@@ -52,8 +52,8 @@ class Script:
         self._settings = contents.scripts_settings() | schedule_lengths(contents.parts)
         self._subsets: set[tuple[int, str]] = set()  # the `BatchSource.split` of the variables before the loop
         self._trained_subsets: set[tuple[int, str]] = set()  # those of them that the loop has drawn from
-        self._loaders: set[LoaderData] = set()  # likewise
-        self._trained_loaders: set[LoaderData] = set()
+        self._loaders: set[LoaderData] = set()  # the `BatchSource.data` of those variables
+        self._trained_loader: LoaderData | None = None  # the first of them that the loop has drawn from
         self._step_limits: set[int] = set()
         self._end_record: dict[str, bool] = {}
 
@@ -91,8 +91,8 @@ class Script:
         """Note which of those an epoch trains on."""
         if self._subsets:
             self._trained_subsets.update(self._subsets.intersection(source.split()))
-        if self._loaders and not self._trained_loaders:
-            self._trained_loaders = self._loaders.intersection([source.data()])
+        if self._loaders and not self._trained_loader and (loader := source.data()) in self._loaders:
+            self._trained_loader = loader
 
     def record(self) -> dict[str, Any]:
         """Return this rank's metadata for a save."""
@@ -101,8 +101,8 @@ class Script:
             record |= {"array samples": samples, "array shapes": self._variables.array_shapes()}
         if self._trained_subsets:
             record["subsets"] = [[*subset] for subset in sorted(self._trained_subsets)]
-        for loader in self._trained_loaders:
-            record["loader"] = [*loader]
+        if self._trained_loader:
+            record["loader"] = [*self._trained_loader]
         return record
 
     def ignored_edits(self, resume: Resume) -> Problems:
