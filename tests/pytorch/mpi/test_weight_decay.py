@@ -27,13 +27,18 @@ def one_matrix():
 """
 
 
-def test_a_decay_of_vectors_refuses_a_new_run_and_is_a_warning_for_a_stored_one(shared_folder):
+def test_a_decay_of_vectors_refuses_a_run_and_is_a_warning_for_one_that_was_stored_with_it(shared_folder, monkeypatch):
     settings = {"batch": 8, **own_code(shared_folder, CODE)(model="vectors")}
     with pytest.raises(AgreedError, match="leave the decay out"):
         train(shared_folder / "refused", steps=2, weight_decay=0.1, **settings)
     train(shared_folder / "run", steps=2, **settings)
+    with pytest.raises(AgreedError, match="leave the decay out"):
+        train(shared_folder / "run", steps=4, weight_decay=0.1, resume="auto", **settings)
+    with monkeypatch.context() as without_refusal:
+        without_refusal.setattr("hpcdist.train.run.refuse_objections", lambda reasons: None)
+        train(shared_folder / "stored", steps=2, weight_decay=0.1, **settings)
     console = Console(file=(text := io.StringIO()), width=999)
-    train(shared_folder / "run", steps=4, weight_decay=0.1, resume="auto", console=console, **settings)
+    train(shared_folder / "stored", steps=4, weight_decay=0.1, resume="auto", console=console, **settings)
     assert "warning: the weight decay of 0.1 has no effect" in COMM.bcast(text.getvalue())
 
 
