@@ -259,7 +259,7 @@ def test_log_probabilities_and_one_hot_targets_have_the_losses_of_logits_and_lab
 
 def test_a_stored_run_resumes_despite_an_objection(run, shared, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(MemoryTies, "objections", lambda self: [])
+        patch.setattr("hpcdist.train.run.refuse_objections", lambda reasons: None)
         run("tied")
     text, _ = run("tied", {"resume": str(shared / "0/checkpoints/step-00000003"), "steps": 5})
     assert "warning: tensors that are tied by their memory alone" in text
