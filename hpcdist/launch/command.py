@@ -128,7 +128,7 @@ def run(
     if find_spec("cupy"):  # the program may import it before hpcdist
         from hpcdist.util.caches import cupy_cache
 
-        variables |= cupy_cache(os.environ)
+        os.environ.update(cupy_cache(os.environ))
     of_ranks = environment(os.environ, variables | own_memory(launcher), sys.stderr.isatty())
     if launcher.maker == "Open MPI":
         code = foreground.run(argv, of_ranks, reads_terminal=os.isatty(0))

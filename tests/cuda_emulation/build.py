@@ -39,9 +39,9 @@ START_UP = {
     "CUPY_COMPILE_WITH_PTX": "1",
     "CUPY_ACCELERATORS": "",  # CUB is machine code
     "CUDA_CACHE_DISABLE": "1",
-    "CUPY_CACHE_DIR": str(BUILT / "cupy"),
     "CUDA_EMULATION": str(BUILT),
 }
+KERNEL_CACHE = f"os.environ.setdefault('CUPY_CACHE_DIR', {str(BUILT / 'cupy')!r})"  # a test may name another
 # The cached result of the probe for a CUDA-aware MPI depends on this variable, which Open MPI and MPICH ignore.
 IN_PROBE_KEY = "os.environ['MV2_USE_CUDA'] = os.environ.get('EMULATED_CUDA_AWARE_MPI', '0')"
 NVML = [  # PyTorch needs these if it finds the library; they report that the driver is not loaded
@@ -148,7 +148,7 @@ def main():
         libraries += sorted((PACKAGES / "nvidia/cuda_nvrtc/lib").glob("libnvrtc*.so.*"))
         START_UP["CUDA_PATH"] = str(PACKAGES / "nvidia/cuda_runtime")
     loads = "; ".join(f"ctypes.CDLL({str(each)!r})" for each in libraries)
-    start_up = f"import ctypes, os; os.environ.update({START_UP!r}); {IN_PROBE_KEY}; {loads}\n"
+    start_up = f"import ctypes, os; os.environ.update({START_UP!r}); {KERNEL_CACHE}; {IN_PROBE_KEY}; {loads}\n"
     (PACKAGES / "cuda_emulation.pth").write_text(start_up)
 
 
