@@ -53,6 +53,20 @@ struct Product {
     }
 };
 
+// Enqueues one product for each entry of three arrays of addresses, which are in device memory themselves.
+template <typename T> int start_each(Handle* handle, Product all, T alpha, T beta) {
+    Lock lock;
+    enqueue(handle->stream, [=] {
+        for (int matrix = 0; matrix < all.matrices; matrix++) {
+            Product one = all;
+            one.matrices = 1;
+            for (Operand* each : {&one.a, &one.b, &one.c}) each->address = on_host<void*>(each->address)[matrix];
+            one.run<T>(alpha, beta);
+        }
+    });
+    return SUCCESS;
+}
+
 extern "C" {
 
 int cublasCreate_v2(Handle** handle) {
@@ -100,5 +114,19 @@ int cublasGemmEx(Handle* handle, int transpose_a, int transpose_b, int m, int n,
                  const void* beta, void* c, cudaDataType type_c, int ldc, int compute, int algorithm) {
     return cublasGemmStridedBatchedEx(handle, transpose_a, transpose_b, m, n, k, alpha, a, type, lda, 0, b, type_b, ldb,
                                       0, beta, c, type_c, ldc, 0, 1, compute, algorithm);
+}
+
+int cublasSgemmBatched(Handle* handle, int transpose_a, int transpose_b, int m, int n, int k, const float* alpha,
+                       const void* a, int lda, const void* b, int ldb, const float* beta, void* c, int ldc,
+                       int matrices) {
+    const Operand left{a, lda, 0, transpose_a != 0}, right{b, ldb, 0, transpose_b != 0};
+    return start_each(handle, {m, n, k, matrices, left, right, {c, ldc, 0}}, *alpha, *beta);
+}
+
+int cublasDgemmBatched(Handle* handle, int transpose_a, int transpose_b, int m, int n, int k, const double* alpha,
+                       const void* a, int lda, const void* b, int ldb, const double* beta, void* c, int ldc,
+                       int matrices) {
+    const Operand left{a, lda, 0, transpose_a != 0}, right{b, ldb, 0, transpose_b != 0};
+    return start_each(handle, {m, n, k, matrices, left, right, {c, ldc, 0}}, *alpha, *beta);
 }
 }

@@ -80,7 +80,7 @@ class FunctionWriter:
         self.module, self.function, self.fields, self.pauses = module, function, [], 0
         parameters = {each.name: f"(u64)arguments[{number}]" for number, each in enumerate(function.parameters)}
         self.scopes = [module.symbols, parameters]
-        self.mentioned = set(re.findall(r"[%\w]+", " ".join(function.statements)))
+        self.mentioned = set(re.findall(r"[%\w$]+", " ".join(function.statements)))
 
     label = staticmethod(identifier)
 
