@@ -129,7 +129,7 @@ class GradientAverager:
             node.register_hook(self._call_after_backward)
             return
         self._close()
-        if self._blocking:
+        if self._blocking or (self._round and self._round.has_kept_gradients()):
             self._read()
 
     def _before_access(self, index: int) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import weakref
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,6 +34,7 @@ class GradientBuffers:
         self.parameters = parameters
         self.buckets: list[tuple[Tensor, list[int]]] = []
         self.places: dict[int, Tensor] = {}
+        self._lent: dict[int, weakref.ref[Tensor]] = {}
         for dtype in dict.fromkeys(parameters[index].dtype for index in sorted(bucketed)):
             shapes = {str(i): tuple(parameters[i].shape) for i in sorted(bucketed) if parameters[i].dtype == dtype}
             for bucket in buckets_of(layers_of(shapes), dtype.itemsize, bucket_bytes):
@@ -42,6 +45,17 @@ class GradientBuffers:
                     place = flat.as_strided(like.shape, like.stride(), layer.start - bucket.start)
                     self.places[int(layer.name)] = place.data  # `.data` gives it a version counter of its own
         self.buckets.sort(key=lambda bucket: -bucket[1][0])
+
+    def lend(self, index: int) -> Tensor:
+        """Return a tensor on the memory of a parameter's place, to serve as its `.grad`."""
+        gradient = self.places[index].data
+        self._lent[index] = weakref.ref(gradient)
+        return gradient
+
+    def reclaim(self, index: int) -> None:
+        """Give the lent tensor its own memory if the program has kept it, so that the place can be overwritten."""
+        if index in self._lent and (gradient := self._lent.pop(index)()) is not None:
+            gradient.data = gradient.clone()
 
 
 class Round:
@@ -63,27 +77,38 @@ class Round:
         self._jobs: list[Work] = []
         self._kinds = [[0, 0] for _ in buffers.parameters]  # whether a rank has a dense gradient; sparse dimensions
         self._unbucketed: dict[int, Tensor] = {}
+        self._originals: dict[int, Callable[[], Tensor | None]] = {}  # each gives the gradient while the program has it
         self._results: dict[int, Tensor] = {}
         self._flags: list[int] = []
 
     def take(self, index: int) -> None:
         """Move one parameter's gradient, which may be None, and start the buckets that are now full."""
         parameter, place = self._buffers.parameters[index], self._buffers.places.get(index)
-        gradient = get_gradient(parameter)
-        set_gradient(parameter, None)
+        gradient: Any = None
+        if place is None or place.dtype == parameter.dtype:  # a converted parameter must wait for its new bucket
+            gradient = get_gradient(parameter)
+            set_gradient(parameter, None)
         self.taken.add(index)
         is_dense = gradient is not None and not gradient.is_sparse
         if gradient is not None:
             self._kinds[index] = [1, 0] if is_dense else [0, gradient.sparse_dim()]
             if place is None or not is_dense:
                 self._unbucketed[index] = gradient.detach()
-        if place is not None and gradient is not place:
+        if is_dense and not gradient.requires_grad:
+            # Of a view, the program may have kept only the base.
+            self._originals[index] = weakref.ref(gradient) if gradient._base is None else lambda: gradient
+        if place is not None and not (is_dense and gradient.data_ptr() == place.data_ptr()):
+            self._buffers.reclaim(index)
             place.copy_(gradient.detach()) if is_dense else place.zero_()
         for flat, members in self._buffers.buckets[self._started :]:
             if not self.taken.issuperset(members):
                 break
             self._jobs.append(self._engine.submit(partial(self._engine.collectives.allreduce, flat, self._op), [flat]))
             self._started += 1
+
+    def has_kept_gradients(self) -> bool:
+        """Return whether the program refers to a taken gradient, which it could then use without reading `.grad`."""
+        return any(original() is not None for original in self._originals.values())
 
     def close(self, flags: Sequence[bool] = ()) -> None:
         """Take the remaining gradients. `apply` returns, for each of `flags`, whether it is true on any rank."""
@@ -122,6 +147,11 @@ class Round:
             parameter = self._buffers.parameters[index]
             if (later := get_gradient(parameter)) is not None:
                 result = later.detach() + result if result.is_sparse else result.add_(later.detach())
+            original = self._originals[index]() if index in self._originals else None
+            if original is not None and not result.is_sparse:
+                result = original.copy_(result)
+            elif result is self._buffers.places.get(index):
+                result = self._buffers.lend(index)
             set_gradient(parameter, result)
         return self._flags
 

@@ -57,6 +57,46 @@ def clipping(wrap, data):
     return steps(model, optimizer, data, between=lambda: nn.utils.clip_grad_norm_(model.parameters(), 0.1))
 
 
+def clip(gradients):
+    norm = torch.stack([each.norm() for each in gradients]).norm()
+    for each in gradients:
+        each.mul_(0.1 / norm)
+
+
+@loop
+def gradients_that_are_kept_after_the_first_step(wrap, data):
+    model, optimizer = wrapped(wrap)
+    kept = [each.grad for each in steps(model, optimizer, data, 1)]
+    return steps(model, optimizer, data, between=lambda: clip(kept), to_none=False)
+
+
+@loop
+def gradients_that_are_assigned_and_kept_before_the_loop(wrap, data):
+    model, optimizer = wrapped(wrap)
+    for each in model.parameters():
+        each.grad = torch.zeros_like(each)
+    kept = [each.grad for each in model.parameters()]
+    return steps(model, optimizer, data, between=lambda: clip(kept), to_none=False)
+
+
+@loop
+def gradients_in_one_flat_buffer(wrap, data):
+    model, optimizer = wrapped(wrap)
+    sizes = [each.numel() for each in model.parameters()]
+    buffer = torch.zeros(sum(sizes))
+    for each, part in zip(model.parameters(), buffer.split(sizes), strict=True):
+        each.grad = part.view_as(each)
+    return steps(model, optimizer, data, between=lambda: clip([buffer]), to_none=False)
+
+
+@loop
+def a_history_of_gradients(wrap, data):
+    model, optimizer = wrapped(wrap)
+    history = []
+    steps(model, optimizer, data, between=lambda: history.extend(each.grad for each in model.parameters()))
+    return history
+
+
 @loop
 def updates_by_hand(wrap, data):
     model, _ = wrapped(wrap)
