@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from hpcdist.controller.definitions import Definitions, ignoring_side_effects
 from hpcdist.controller.resources import Slice
-from hpcdist.controller.trace import ARRAY, Program, Spec, is_array, leaves, mapped, spec_of, trace
+from hpcdist.controller.trace import ARRAY, Kernel, Program, Spec, is_array, leaves, mapped, spec_of, trace
 from hpcdist.controller.trace_cache import key_of
 from hpcdist.device.transfers import on_host
 from hpcdist.errors import ArgumentError
@@ -226,5 +226,9 @@ class BaseClient(ABC, Generic[Array]):
             program = trace(function, mapped(lambda each: each.spec if is_array(each) else each, arguments))
             registered = self._register(program)
         kernels: list[Any] = [node.function for node in program.graph.nodes if isinstance(node, Compute)]
+        self._check_kernels(kernels)
         roots += [each for kernel in kernels for each in kernel.user_objects()]
         return _CachedTrace(registered, program.returned, Definitions(roots))
+
+    def _check_kernels(self, kernels: list[Kernel]) -> None:
+        """Raise `ArgumentError` if the hosts would compute something else than the client has traced."""

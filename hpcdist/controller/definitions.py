@@ -65,7 +65,7 @@ _LOCK = RLock()  # guards `_RECORDS`
 class _Place(NamedTuple):
     """A variable, attribute or item, the function that reads it, and the value that it had."""
 
-    address: Hashable
+    address: tuple[int, Any]  # the ID of its owner, and its name or the function that summarises the owner
     read: Callable[[], Any]
     value: Any
 
@@ -107,6 +107,36 @@ class Definitions:
         return {address: value for address, read, value in places if not _same(read(), value)}
 
 
+class SharedVariables(Definitions):
+    """What the module-level functions of a script can read, as it is on all ranks before the client's program starts.
+
+    Attributes:
+        traced: The addresses of the places that the functions themselves have changed during a trace.
+    """
+
+    def __init__(self, program: Callable[..., Any]) -> None:
+        script = getattr(program, "__globals__", {})
+        self.traced: set[Hashable] = set()
+        functions = (each for each in script.values() if type(each) in (FunctionType, Sharded))
+        super().__init__(each for each in functions if each is not program)
+
+    def changed_among(self, roots: Iterable[Any]) -> list[str]:
+        """Return the names of the variables that `roots` can read and that have changed in this process.
+
+        One that began as None or empty does not count, because it may be a cache that each process fills for itself.
+        """
+        search = _Search(roots)
+        readable = {place.address for place in (*search.bindings, *search.contents)} - self.traced
+        names = {id(place.value): place.address[1] for place in search.bindings}
+        changed = []
+        for address, read, value in (*self._bindings, *self._contents):
+            may_be_cache = value is None or _same(value, ())
+            if address in readable and not may_be_cache and not _same(read(), value):
+                owner, name = address
+                changed.append(name if isinstance(name, str) else names.get(owner, "an object"))
+        return changed
+
+
 @contextmanager
 def ignoring_side_effects(roots: Iterable[Any]) -> Iterator[None]:
     """Keep other traces valid if tracing `roots` changes variables.
@@ -121,6 +151,9 @@ def ignoring_side_effects(roots: Iterable[Any]) -> Iterator[None]:
         if effects := before._changes():
             with _LOCK:
                 for other in [*_RECORDS]:
+                    if isinstance(other, SharedVariables):
+                        other.traced.update(effects)
+                        continue
                     changes = other._changes()
                     if changes and all(at in effects and _same(effects[at], old) for at, old in changes.items()):
                         other._record()

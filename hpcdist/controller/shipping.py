@@ -63,6 +63,13 @@ def packed(program: Program, same_script: bool) -> Program:
     return replace(program, graph=graph, returned=None, functions=functions)
 
 
+def looked_up(kernels: Iterable[Kernel]) -> list[Any]:
+    """Return the functions and classes of `kernels` that hosts with the same script look up by name."""
+    pickler = _Pickler(io.BytesIO(), same_script=True)
+    pickler.dump([*kernels])
+    return pickler.looked_up
+
+
 def unpacked(program: Program) -> dict[int, Kernel]:
     """Return the functions of a packed program by graph node. This may import modules, and raise any exception."""
     python, content, _ = pickle.loads(program.functions)
@@ -143,20 +150,24 @@ class _Pickler(cloudpickle.Pickler):
 
     Attributes:
         sources: The lines of each file or notebook cell from which code was pickled by value.
+        looked_up: The functions and classes that were pickled by name.
     """
 
     def __init__(self, file: io.BytesIO, same_script: bool) -> None:
         super().__init__(file)
         self._same_script = same_script
         self.sources: dict[str, list[str]] = {}
+        self.looked_up: list[Any] = []
 
     def reducer_override(self, value: Any) -> Any:
         """Return how to pickle `value`, or `NotImplemented` for the standard way."""
         if isinstance(value, Sharded):
             if self._hosts_have(value, value.name):
+                self.looked_up.append(value.function)
                 return value.name
             return Sharded, (value.function, value.summed, None, value.sized)  # `like` is only used by the client
         if self._same_script and isinstance(value, FunctionType | type) and self._hosts_have(value, value.__qualname__):
+            self.looked_up.append(value)
             return NotImplemented
         if isinstance(value, CodeType):
             if value.co_filename not in self.sources:

@@ -20,6 +20,7 @@ from mpi4py import MPI
 from hpcdist.controller.admin_server import AdminServer
 from hpcdist.controller.attach import ATTACHED, CONNECT, DEVICE, JOIN, LEAVE, OPENED, STOP, Address, announced, reach
 from hpcdist.controller.client import Client
+from hpcdist.controller.definitions import SharedVariables
 from hpcdist.controller.dispatch import Dispatcher
 from hpcdist.controller.host import Host
 from hpcdist.controller.interrupter import Interrupter
@@ -62,8 +63,10 @@ def run(
 
     In a job started by `hpcdist controller attach`, all ranks become hosts of a client that runs in another job.
 
-    A module-level function sees the host's global variables, and not those that `program` assigns. Lambdas and nested
-    functions are sent with their variables. Hosts keep an array for as long as the client refers to it. If a function
+    A module-level function sees the host's global variables, so it is refused if `program` has changed one that it
+    reads. Lambdas and nested functions are sent with their variables.
+
+    Hosts keep an array for as long as the client refers to it. If a function
     raises, every dependent result raises `HostError`, and unrelated work continues. The controller detects a killed job
     immediately, and an unreachable node after 11 s.
 
@@ -177,7 +180,7 @@ def _serve(program: Callable[[Client], T], dispatcher: Dispatcher, while_it_runs
         HostError: A sharded function failed and the program never observed the failure.
     """
     with while_it_runs:
-        client = Client(dispatcher)
+        client = Client(dispatcher, shared=SharedVariables(program))
         try:
             result = client.run(program)
         except KeyboardInterrupt:

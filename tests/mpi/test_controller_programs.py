@@ -45,6 +45,35 @@ def test_returned_input_survives_reuse_of_the_receive_buffer(comm):
     controller.run(program, comm=comm)
 
 
+RATE, OFFSETS, CACHE = 1.0, np.zeros(1), {}
+
+
+def shifted(x):
+    return x + OFFSETS + CACHE.setdefault("zero", 0)
+
+
+@controller.sharded
+def scaled(x):
+    return RATE * shifted(x)
+
+
+@pytest.mark.parametrize("name", ["RATE", "OFFSETS"])
+def test_a_global_that_only_the_client_has_changed_is_refused(comm, monkeypatch, name):
+    monkeypatch.setitem(globals(), "OFFSETS", np.zeros(1))
+    monkeypatch.setitem(globals(), "CACHE", {})
+
+    def program(client):
+        device = client.allocate(1)
+        x = client.scatter([2.0], device)
+        assert shifted(2.0) == scaled.on(device)(x).get() == 2
+        monkeypatch.setitem(globals(), "RATE", 5.0) if name == "RATE" else OFFSETS.fill(3)
+        with pytest.raises(ArgumentError, match=f"reads {name}, which the client has changed"):
+            scaled.on(device)(x)
+        assert controller.sharded(lambda x: RATE * x + OFFSETS).on(device)(x).get() == 2 * RATE + OFFSETS
+
+    controller.run(program, comm=comm)
+
+
 # --- all-reduce and pipelines ---
 
 
