@@ -177,8 +177,7 @@ def export(
     notes = [*companion.notes(file, needed), *unsaved_warnings(checkpoint.metadata)]
     if not is_module and (missing := companion.left_out(checkpoint, names)):
         listed = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if missing[3:] else "")
-        other = f", or export to .pt or {SAFETENSORS} without --only" if STATE_DICT in checkpoint.metadata else ""
-        notes.append(f"{file} lacks {listed}, which the predictions also need; add --only '*'{other}")
+        notes.append(f"{file} lacks {listed}, which the predictions also need; leave out --only")
     return notes
 
 

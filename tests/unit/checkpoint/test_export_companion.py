@@ -34,13 +34,14 @@ def export(file, facts, *flags, arrays=ARRAYS, code=0):
 
 
 @pytest.mark.parametrize("file", ["m.h5", "m.npz", "m.pt", "m.safetensors"])
-def test_scalings_and_table_are_carried_and_missing_buffers_are_stated(file):
+def test_scalings_table_and_buffers_are_carried(file):
     if file == "m.pt":
         pytest.importorskip("torch")
     said = export(file, {**SCALINGS, "data": {"path": "t.csv", **TABLE}})
     assert json.loads(Path(f"{file}.json").read_text()) == {"hpcdist_export": 1, "step": 1, **SCALINGS, **TABLE}
-    for advice in ("(x - offset) * factor", "output / factor + offset", "classes[i]", f"{file} lacks buffers/mean"):
+    for advice in ("(x - offset) * factor", "output / factor + offset", "classes[i]", ", buffers/mean, "):
         assert advice in said
+    assert f"{file} lacks buffers/mean" in export(file, {"data": {}}, "--only", "parameters")
 
 
 def test_scaling_of_an_earlier_export_does_not_stay():
@@ -59,7 +60,7 @@ def test_safetensors_follows_the_umask():
     finally:
         os.umask(before)
     assert Path("m.safetensors").stat().st_mode & 0o777 == 0o640
-    assert [*load_file("m.safetensors")] == ["parameters/weight"]
+    assert [*load_file("m.safetensors")] == ["buffers/mean", "parameters/weight"]
 
 
 def test_name_that_safetensors_reserves_is_refused():
