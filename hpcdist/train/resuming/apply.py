@@ -20,11 +20,13 @@ from hpcdist.train.output.results import DECISIONS, FIGURE, LOG, SETTINGS, STOPP
 from hpcdist.train.resuming.situation import LaunchSituation, Start, StoredRun
 from hpcdist.train.settings.config import BEST, CHECKPOINTS, PREVIOUS, TENSORBOARD
 from hpcdist.util.atomic_files import fsync
+from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists, is_file, matching, patiently, resolved
 
 # A folder holds a run as long as it has the log or the summary, so a launch after a kill moves the rest.
 MOVED = (BEST, TENSORBOARD, DECISIONS, "profile.json", "profile.png", FIGURE, STOPPED, LOG, SUMMARY)
 COPIED = (SETTINGS, RECORD)
+REPLACED = (SETTINGS, LOG, FIGURE, STOPPED, SUMMARY)  # by each new run
 
 
 def apply(situation: LaunchSituation, start: Start, fence: Fence | None) -> Start:
@@ -40,12 +42,34 @@ def apply(situation: LaunchSituation, start: Start, fence: Fence | None) -> Star
         notes.append(f"the earlier run in {run.out} {'was' if fence else 'would be'} moved to {folder}")
         if fence:
             fence.run(lambda: _move_run(run, folder, situation.directory.place))
+    if foreign := _foreign_files(situation, start):
+        folder = _numbered_folders(foreign[0].parent)[-1]
+        names = ", ".join(path.name for path in foreign)
+        notes.append(f"the run replaces {names}; a copy {'was' if fence else 'would be'} made in {folder}")
+        if fence:
+            fence.run(lambda: _keep_files(foreign, folder))
     if start.clears_directory:
         folder = _numbered_folders(situation.directory.path)[-1]
         notes.append(f"the checkpoints of a finished run {'were' if fence else 'would be'} moved to {folder}")
         if fence:
             fence.run(lambda: _move_checkpoints(situation.directory.path, folder))
     return replace(start, notes=start.notes + notes)
+
+
+def _foreign_files(situation: LaunchSituation, start: Start) -> list[Path]:
+    """Return the files in `--out` that the launch would replace, if no run has written them."""
+    out = GivenPath(start.config.out)
+    if situation.run or situation.directory.names or exists(out / RECORD):
+        return []
+    return [out / name for name in REPLACED if is_file(out / name)]
+
+
+def _keep_files(files: list[Path], folder: Path) -> None:
+    folder.mkdir(exist_ok=True)
+    for path in files:
+        shutil.copy2(path, folder)
+        fsync(folder / path.name)
+    fsync(folder)
 
 
 def _folder_for(run: StoredRun) -> Path:
