@@ -374,3 +374,15 @@ def test_data_that_cannot_be_compared_with_a_function_is_reported_as_unchecked()
     assert "not checked" not in hpcdist("evaluate run --data made.py:data")
     for data in ("made.py:other", "d.npz"):
         assert f"{data} was not checked for training samples" in hpcdist(f"evaluate run --data {data}")
+
+
+def test_a_function_that_loads_its_training_set_twice_has_no_test_score():
+    Path("made.py").write_text(
+        "import numpy as np\n"
+        "def load(seed): return [(x, i % 2) for i, x in enumerate(np.random.default_rng(seed).random((60, 8), 'f'))]\n"
+        "def twice(): return load(0), load(0)[:20]\n"
+        "def apart(): return load(0), load(1)[:20]\n"
+    )
+    assert "NO TEST SCORE" in hpcdist(f"{TRAIN} made.py:twice")
+    assert summary()["is_test_learned"]
+    assert "NO TEST SCORE" not in hpcdist(f"{TRAIN} made.py:apart")
