@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 
+import h5py
 import pytest
 from support.commands import run_in
 from support.site import SCRIPTS, Site
@@ -80,3 +81,15 @@ def test_an_example_reports_what_is_missing_in_one_line(tmp_path, name, argument
     assert code == 1
     assert len(output.splitlines()) == 1, output
     assert cause in output
+
+
+@pytest.mark.parametrize("name", ["sgd_explicit.py", "sgd_optimizer.py"])
+def test_an_example_does_not_resume_on_other_data(tmp_path, name):
+    command = sys.executable, SCRIPTS / name, "data.h5", "--epochs", "1"
+    assert run_in(tmp_path, sys.executable, SCRIPTS / "make_data.py", "data.h5")[0] == 0
+    assert run_in(tmp_path, *command)[0] == 0
+    with h5py.File(tmp_path / "data.h5", "r+") as file:
+        file["train/x"][0] += 1
+    code, output = run_in(tmp_path, *command)
+    assert code == 1
+    assert "holds a run on other data" in output
