@@ -345,3 +345,17 @@ def test_an_own_count_that_changes_no_result_stops_nothing(shared, tmp_path, hea
     train = program(counting(header, step=step), tmp_path)
     stopped(train, shared / "stopped", stop, COMM)
     assert finished(train, shared / "stopped") == finished(train, shared / "whole")
+
+
+@pytest.mark.parametrize(
+    "after",
+    ["np.save(other, x)", "other.write_text(json.dumps(x))", "with other.open('w') as f: json.dump({'x': x}, f)"],
+)
+def test_a_finished_run_does_not_overwrite_its_history_with_an_empty_one(shared, tmp_path, after):
+    source = script(before="x = []", below="x.append(float(w[0]))", after=after)
+    finished(program(source, tmp_path), shared)
+    history = (tmp_path / "log.npy").read_bytes()
+    with pytest.raises(ArgumentError, match="x would be reset") as refusal:
+        finished(program(source, tmp_path), shared)
+    finished(program(pasted(source, str(refusal.value)), tmp_path), shared)
+    assert (tmp_path / "log.npy").read_bytes() == history

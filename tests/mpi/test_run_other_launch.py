@@ -426,3 +426,28 @@ def test_a_handled_exception_or_a_clean_exit_may_end_the_run(shared):
         run = Run(shared / folder, values={"count": 0})
         count_to_six(run, None)
         assert run.values.count == 4
+
+
+def test_a_run_that_only_loads_needs_a_checkpoint(shared):
+    with pytest.raises(ArgumentError, match=r'(?s)has no checkpoint.*harmless=\["checkpoint"\]'):
+        Run(shared, w=np.zeros(2)).finish()
+    Run(shared, w=np.zeros(2), harmless=["checkpoint"]).finish()
+
+
+@pytest.mark.parametrize("has_loop", [True, False])
+def test_a_finished_ensemble_does_not_become_copies_of_its_first_member(shared, has_loop):
+    def member(comm, has_loop):
+        model = np.zeros(1)
+        run = Run(shared, comm=comm, model=model, may_differ=["model"])
+        for _ in run.enumerate(range(2)) if has_loop else ():
+            model += comm.rank
+        run.finish()
+        return model[0]
+
+    def refused(comm):
+        with pytest.raises(ArgumentError, match=f"resume on {COMM.size} ranks"):
+            member(comm, has_loop)
+
+    member(COMM, has_loop=True)
+    on_fewer(refused)
+    assert member(COMM, has_loop) == 2 * COMM.rank

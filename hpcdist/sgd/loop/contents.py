@@ -102,6 +102,9 @@ class RunContents:
         own = ((name, part.given) for name, part in self.parts.items() if isinstance(part.given, DistributedOptimizer))
         settings = {f"{key} of {name}": value for name, optimizer in own for key, value in optimizer._method.items()}
         settings |= self.torch.settings if self.torch else {}
+        for name, part in self.parts.items():
+            if hasattr(part.given, "param_groups") or hasattr(part.given, "last_epoch"):
+                settings[f"the class of {name}"] = type(part.given).__name__
         return {setting: str(value) for setting, value in settings.items()} | self.overridden_settings()
 
     def overridden_settings(self) -> dict[str, str]:

@@ -329,6 +329,9 @@ class Flow:
             is_statement and MOVERS.match(f"{module}.{name}({len(node.args)})")
         ):
             raise _Reached
+        is_writer = name == "write_text" or (WRITERS.fullmatch(name) and name != "dumps")
+        if self.skips_loop and inputs and is_writer:  # it would replace the finished run's file, even if that is a log
+            raise _Reached
         if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
             names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]
             is_name_lost = (names and has_weights) or any(isinstance(each, ast.JoinedStr) for each in inputs)

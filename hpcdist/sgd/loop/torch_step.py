@@ -360,6 +360,18 @@ class StepState(Part):
             )
         return problems
 
+    @diagnostic("that no codec is missing", dict)
+    def missing_codecs(self, state: Mapping[str, Any]) -> Problems:
+        """Return a problem if DDP has a `CompressionState` that must be saved, and the parts' `state` has none."""
+        hook_states = (each for ddp in self._wrappers for _, each in ddp._comm_hooks)
+        if not any(getattr(each, "must_be_saved", False) for each in hook_states):
+            return {}
+        leaves: dict[str, Any] = {}
+        nested.walk(dict(state), leaves.__setitem__)
+        if any(path.endswith("/codec") for path in leaves):
+            return {}
+        return {"the CompressionState of DDP's hook is not saved; add `codec=state` to Run": "codec"}
+
 
 def _may_hold_others(given: Any) -> bool:
     """Return whether an object of the program's, such as its trainer, may save an optimizer among other things."""

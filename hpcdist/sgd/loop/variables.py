@@ -168,7 +168,9 @@ class Variables:
         return self._above is None or _root(name) in self._above
 
     @diagnostic("the variables", lambda: Changes([], {}, []))
-    def changes(self, saved: Iterable[object], state: Mapping[str, Any], position: set[int], in_epoch: bool) -> Changes:
+    def changes(
+        self, saved: Iterable[object], state: Mapping[str, Any], position: set[int], in_epoch: bool, is_final: bool
+    ) -> Changes:
         """Return the changes in the frames that are still running.
 
         `state` is what the parts save, and `position` has the numbers that a copy of the run's position could have.
@@ -184,6 +186,8 @@ class Variables:
                 is_shared = loop.code is self._loops[0].code or _root(name) not in _own_names(loop.code)
                 is_outers = is_shared and name in changes.names and not self._is_used_above(name)
                 blocks = (not loop.is_inner or (in_epoch and not is_outers)) and self._blocks(loop, name, places)
+                if is_final and not loop.is_inner:  # a launch that skips the loop might overwrite a file with it
+                    blocks |= self._blocks(loop, name, places, skips_loop=True)
                 if blocks:
                     changes.blocking[VariableKey(loop.code.co_name, name, loop.is_inner)] = place_of(
                         loop.code, loop.line

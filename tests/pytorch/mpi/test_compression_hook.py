@@ -6,10 +6,12 @@ import io
 import pytest
 import torch
 from support import unused_cases
+from support.run_cases import finished, stopped
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
-from torch_models import LAST, RANK, assert_same_on_all_ranks, batch, flat, loss_of, mlp
+from torch_models import COMM, LAST, RANK, assert_same_on_all_ranks, batch, flat, loss_of, mlp
 
+from hpcdist import Run
 from hpcdist.adapters.compression import CompressionState, compression_hook
 from hpcdist.errors import AgreedError, ArgumentError
 from hpcdist.sgd.reduction.methods import METHODS
@@ -269,3 +271,42 @@ def test_a_run_with_unused_parameters_resumes_bit_for_bit(codec, seed, group):
         assert torch.equal(flat(ddp.parameters()), flat(resumed.parameters()))
     assert_same_on_all_ranks(flat(ddp.parameters()))
     state.close(), again.close()
+
+
+def test_momentum_in_both_dgc_and_the_optimizer_is_refused_before_the_update():
+    ddp, state = hooked("dgc:0.2", momentum=0.9)
+    before = flat(ddp.parameters())
+    loss_of(ddp, batch(0)).backward()
+    with pytest.raises(ArgumentError, match="give the optimizer momentum=0"):
+        torch.optim.SGD(ddp.parameters(), lr=0.1, momentum=0.9).step()
+    assert torch.equal(flat(ddp.parameters()), before)
+    state.close()
+
+
+@pytest.mark.parametrize(
+    ("codec", "as_part", "is_refused"),
+    [
+        ("topk:0.2", lambda state: {}, True),
+        ("topk:0.2", lambda state: {"hook": state}, False),
+        ("topk:0.2", lambda state: {"hooks": [state]}, False),
+        ("bfloat16", lambda state: {}, False),
+    ],
+)
+def test_a_run_does_not_resume_without_the_residuals(shared_folder, codec, as_part, is_refused):
+    def program(folder, tick):
+        ddp, state = hooked(codec)
+        optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
+        run = Run(folder, model=ddp, optimizer=optimizer, save_every=1, **as_part(state))
+        for step, _ in run.enumerate(range(6)):
+            optimizer.zero_grad()
+            loss_of(ddp, batch(step)).backward()
+            optimizer.step()
+            tick(run)
+        return flat(ddp.parameters()).tolist()
+
+    stopped(program, shared_folder / "stopped", 3, COMM)
+    if is_refused:
+        with pytest.raises(ArgumentError, match="add `codec=state` to Run"):
+            finished(program, shared_folder / "stopped")
+    else:
+        assert finished(program, shared_folder / "stopped") == finished(program, shared_folder / "whole")

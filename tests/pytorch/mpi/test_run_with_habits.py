@@ -177,7 +177,7 @@ def test_other_libraries_get_their_functions_back(shared_folder, ending):
 
 def test_a_missing_private_name_is_reported_before_the_loop(shared_folder, caplog, monkeypatch):
     monkeypatch.delattr(nn.parallel.DistributedDataParallel, "_post_forward")
-    hpcdist.Run(shared_folder, model=nn.parallel.DistributedDataParallel(linear()[0])).finish()
+    hpcdist.Run(shared_folder, model=nn.parallel.DistributedDataParallel(linear()[0]), harmless=["checkpoint"]).finish()
     assert "DDP lacks _post_forward" in COMM.bcast(caplog.text)
 
 
@@ -309,3 +309,28 @@ def test_a_copy_of_the_model_from_the_top_of_an_epoch_is_kept(shared_folder):
     with pytest.raises(hpcdist.ArgumentError, match="has computed target again"):
         finished(train, shared_folder / "stopped", is_mended=False)
     assert finished(train, shared_folder / "stopped") == finished(train, shared_folder / "whole")
+
+
+def test_a_training_script_may_score_its_initial_weights(shared_folder, caplog):
+    model, optimizer = linear()
+    hpcdist.Run(shared_folder, model=model, optimizer=optimizer).finish()
+    assert "has no checkpoint" in COMM.bcast(caplog.text)
+
+
+def test_a_finished_run_is_not_the_result_of_another_kind_of_optimizer_or_scheduler(shared_folder):
+    def train(kind, schedule):
+        model = linear()[0]
+        optimizer = kind(model.parameters(), lr=0.1)
+        scheduler = schedule(optimizer)
+        for _ in hpcdist.Run(shared_folder, model=model, optimizer=optimizer, scheduler=scheduler).epochs(2):
+            model(torch.ones(2)).backward()
+            optimizer.step()
+            scheduler.step()
+
+    schedules = torch.optim.lr_scheduler
+    for _ in range(2):
+        train(torch.optim.SGD, schedules.LinearLR)
+    with pytest.raises(hpcdist.ArgumentError, match="class of optimizer to RMSprop, but the run had SGD"):
+        train(torch.optim.RMSprop, schedules.LinearLR)
+    with pytest.raises(hpcdist.ArgumentError, match="class of scheduler to ConstantLR"):
+        train(torch.optim.SGD, schedules.ConstantLR)

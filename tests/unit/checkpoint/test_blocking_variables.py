@@ -32,7 +32,7 @@ def blocking(tmp_path, each, unrun="pass", after="pass"):
     def epochs():
         variables.watch([weights], is_inner=False)
         yield from range(3)
-        found.append(variables.changes([weights], {}, set(), False))
+        found.append(variables.changes([weights], {}, set(), False, False))
 
     source = SCRIPT.format(each=indent(each, " " * 4), unrun=indent(unrun, " " * 8), after=indent(after, " " * 4))
     path = tmp_path / "train.py"
