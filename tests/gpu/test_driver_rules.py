@@ -173,5 +173,6 @@ def test_ucx_sees_every_allocation_with_its_default_settings():
     inherited = singleton_environment(os.environ).items()
     variables = {name: value for name, value in inherited if not name.startswith(("OMPI_MCA", "MPI4PY", "UCX_"))}
     variables |= {**ucx.SELECT_UCX, "LD_LIBRARY_PATH": str(ucx.folder())}
+    variables["EMULATED_CUDA_AWARE_MPI"] = "0"  # UCX finds earlier allocations only if the host cannot read them
     done = subprocess.run([sys.executable, "-c", UNDER_UCX], env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
