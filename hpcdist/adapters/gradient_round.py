@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -34,7 +35,6 @@ class GradientBuffers:
         self.parameters = parameters
         self.buckets: list[tuple[Tensor, list[int]]] = []
         self.places: dict[int, Tensor] = {}
-        self._lent: dict[int, weakref.ref[Tensor]] = {}
         for dtype in dict.fromkeys(parameters[index].dtype for index in sorted(bucketed)):
             shapes = {str(i): tuple(parameters[i].shape) for i in sorted(bucketed) if parameters[i].dtype == dtype}
             for bucket in buckets_of(layers_of(shapes), dtype.itemsize, bucket_bytes):
@@ -42,27 +42,17 @@ class GradientBuffers:
                 self.buckets.append((flat, [int(layer.name) for layer in bucket.layers]))
                 for layer in bucket.layers:
                     like = torch.empty_like(parameters[int(layer.name)], device="meta")
-                    place = flat.as_strided(like.shape, like.stride(), layer.start - bucket.start)
-                    self.places[int(layer.name)] = place.data  # `.data` gives it a version counter of its own
+                    offset = layer.start - bucket.start
+                    self.places[int(layer.name)] = flat.as_strided(like.shape, like.stride(), offset)
         self.buckets.sort(key=lambda bucket: -bucket[1][0])
-
-    def lend(self, index: int) -> Tensor:
-        """Return a tensor on the memory of a parameter's place, to serve as its `.grad`."""
-        gradient = self.places[index].data
-        self._lent[index] = weakref.ref(gradient)
-        return gradient
-
-    def reclaim(self, index: int) -> None:
-        """Give the lent tensor its own memory if the program has kept it, so that the place can be overwritten."""
-        if index in self._lent and (gradient := self._lent.pop(index)()) is not None:
-            gradient.data = gradient.clone()
 
 
 class Round:
     """Moves each gradient out of its parameter, all-reduces it in the background, and adds the result back.
 
     Between `take` and `apply`, a parameter's `.grad` holds only what later backward passes add, so those never write
-    to memory that is being reduced.
+    to memory that is being reduced. As in DDP, the result is copied into the gradient's own memory, because the program
+    may keep that, and the next round overwrites the buckets.
 
     Attributes:
         taken: The parameters whose gradients have been moved.
@@ -77,7 +67,7 @@ class Round:
         self._jobs: list[Work] = []
         self._kinds = [[0, 0] for _ in buffers.parameters]  # whether a rank has a dense gradient; sparse dimensions
         self._unbucketed: dict[int, Tensor] = {}
-        self._originals: dict[int, Callable[[], Tensor | None]] = {}  # each gives the gradient while the program has it
+        self._originals: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}  # each taken gradient, and its memory
         self._results: dict[int, Tensor] = {}
         self._flags: list[int] = []
 
@@ -93,12 +83,10 @@ class Round:
         if gradient is not None:
             self._kinds[index] = [1, 0] if is_dense else [0, gradient.sparse_dim()]
             if place is None or not is_dense:
-                self._unbucketed[index] = gradient.detach()
+                self._unbucketed[index] = gradient.detach().clone() if is_dense else gradient.detach()
         if is_dense and not gradient.requires_grad:
-            # Of a view, the program may have kept only the base.
-            self._originals[index] = weakref.ref(gradient) if gradient._base is None else lambda: gradient
-        if place is not None and not (is_dense and gradient.data_ptr() == place.data_ptr()):
-            self._buffers.reclaim(index)
+            self._originals[index] = weakref.ref(gradient), gradient.data
+        if place is not None:
             place.copy_(gradient.detach()) if is_dense else place.zero_()
         for flat, members in self._buffers.buckets[self._started :]:
             if not self.taken.issuperset(members):
@@ -107,8 +95,10 @@ class Round:
             self._started += 1
 
     def has_kept_gradients(self) -> bool:
-        """Return whether the program refers to a taken gradient, which it could then use without reading `.grad`."""
-        return any(original() is not None for original in self._originals.values())
+        """Return whether another tensor shares a taken gradient's memory, so that a use need not read `.grad`."""
+        storages = Counter(memory.untyped_storage()._cdata for _, memory in self._originals.values())
+        # The storage's Python object is one more user.
+        return any(torch._C._storage_Use_Count(storage) > own + 1 for storage, own in storages.items())
 
     def close(self, flags: Sequence[bool] = ()) -> None:
         """Take the remaining gradients. `apply` returns, for each of `flags`, whether it is true on any rank."""
@@ -147,11 +137,12 @@ class Round:
             parameter = self._buffers.parameters[index]
             if (later := get_gradient(parameter)) is not None:
                 result = later.detach() + result if result.is_sparse else result.add_(later.detach())
-            original = self._originals[index]() if index in self._originals else None
-            if original is not None and not result.is_sparse:
-                result = original.copy_(result)
-            elif result is self._buffers.places.get(index):
-                result = self._buffers.lend(index)
+            if index in self._originals and not result.is_sparse:
+                reference, memory = self._originals[index]
+                original = reference()
+                result = (memory if original is None else original).copy_(result)
+            elif index in self._buffers.places and not result.is_sparse:
+                result = result.clone()
             set_gradient(parameter, result)
         return self._flags
 

@@ -54,7 +54,7 @@ class Distributed:
         bucket_bytes: The size in bytes of the gradient buckets that are all-reduced together; 0 for a single bucket.
         algorithm: The all-reduce algorithm; see `hpcdist.plan`.
         blocking: Whether `backward()` itself waits for the all-reduce, as in DDP. It does so anyway if the program
-            has kept a gradient tensor from an earlier step.
+            has kept a gradient, or a view of one, from an earlier step.
         broadcast_buffers: Whether each step makes the buffers, such as BatchNorm statistics, equal on all ranks.
 
     Raises:

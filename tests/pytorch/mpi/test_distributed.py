@@ -90,10 +90,17 @@ def gradients_in_one_flat_buffer(wrap, data):
 
 
 @loop
+def views_of_gradients_that_are_kept(wrap, data):
+    model, optimizer = wrapped(wrap)
+    kept = [each.grad.data.view(-1) for each in steps(model, optimizer, data, 1)]
+    return steps(model, optimizer, data, between=lambda: clip(kept), to_none=False)
+
+
+@loop
 def a_history_of_gradients(wrap, data):
     model, optimizer = wrapped(wrap)
     history = []
-    steps(model, optimizer, data, between=lambda: history.extend(each.grad for each in model.parameters()))
+    steps(model, optimizer, data, between=lambda: history.extend(each.grad.detach() for each in model.parameters()))
     return history
 
 
