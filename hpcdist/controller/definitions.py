@@ -44,6 +44,7 @@ from hpcdist.util.paths import PACKAGE
 _MISSING = object()
 _SCALARS = {type(None), bool, int, float, complex, str, bytes}
 _REFLECTION = {"vars", "dir", "getattr", "eval", "__dict__", "asdict", "astuple"}  # these may read any attribute
+_FILLING = {"setdefault", "update", "append", "extend"}
 _OPAQUE = {"hpcdist", "logging", "threading", "queue", "concurrent"}  # their objects change without the user's doing
 _INSTALLED = (
     *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib", "purelib", "platlib")),
@@ -123,18 +124,33 @@ class SharedVariables(Definitions):
     def changed_among(self, roots: Iterable[Any]) -> list[str]:
         """Return the names of the variables that `roots` can read and that have changed in this process.
 
-        One that began as None or empty does not count, because it may be a cache that each process fills for itself.
+        Caches do not count, because each process fills its own.
         """
         search = _Search(roots)
         readable = {place.address for place in (*search.bindings, *search.contents)} - self.traced
-        names = {id(place.value): place.address[1] for place in search.bindings}
+        holders = {id(place.value): place for place in search.bindings}
         changed = []
-        for address, read, value in (*self._bindings, *self._contents):
-            may_be_cache = value is None or _same(value, ())
-            if address in readable and not may_be_cache and not _same(read(), value):
-                owner, name = address
-                changed.append(name if isinstance(name, str) else names.get(owner, "an object"))
+        for address, read, value in self._bindings:
+            if address in readable and address not in search.assigned and not _same(read(), value):
+                changed.append(address[1])
+        for (owner, summary), read, value in self._contents:
+            if (owner, summary) not in readable or summary is len:  # attributes have their own places
+                continue
+            holder = holders.get(owner)
+            now = read()
+            if holder and holder.address in search.fillable and value == ():
+                continue
+            if holder and isinstance(holder.value, dict) and (named := _entries(value, search.literals)):
+                value, now = named, _entries(now, search.literals)
+            if not _same(now, value):
+                changed.append(holder.address[1] if holder else "an object")
         return changed
+
+
+def _entries(items: tuple[Any, ...], keys: set[str]) -> tuple[Any, ...]:
+    """Return the entries with these `keys`, from the `_items` of a dict."""
+    half = len(items) // 2
+    return tuple(entry for entry in zip(items[:half], items[half:], strict=True) if entry[0] in keys)
 
 
 @contextmanager
@@ -186,6 +202,8 @@ class _Uses(NamedTuple):
     variables: tuple[str, ...]  # global ones
     names: frozenset[str]  # all that may name an attribute
     imports: tuple[str, ...]  # relative ones start with dots
+    assigned: frozenset[str]  # global variables
+    fills_containers: bool
 
 
 @lru_cache(maxsize=4096)
@@ -193,6 +211,8 @@ def _uses(code: CodeType) -> _Uses:
     """Return the names that a function uses, including those in nested functions and comprehensions."""
     variables, names, imports = list[str](), set[str](), list[str]()
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
+    fills = any(each.opname == "STORE_SUBSCR" for each in instructions) or not _FILLING.isdisjoint(code.co_names)
     for at, instruction in enumerate(instructions):
         if instruction.opcode in dis.hasname and instruction.opname != "STORE_ATTR":  # `__init__` stores them all
             names.add(instruction.argval)
@@ -212,7 +232,7 @@ def _uses(code: CodeType) -> _Uses:
             names |= inner.names
         elif isinstance(constant, str):
             names.update([constant], re.findall(r"\{\w*\.(\w+)", constant))  # also fields such as "{0.rate}"
-    return _Uses(tuple(dict.fromkeys(variables)), frozenset(names), tuple(imports))
+    return _Uses(tuple(dict.fromkeys(variables)), frozenset(names), tuple(imports), frozenset(assigned), fills)
 
 
 def _cell_contents(cell: CellType) -> Any:
@@ -259,12 +279,18 @@ class _Search:
         bindings: Places whose values are compared by identity.
         contents: Places whose values are computed anew for each comparison: lengths, items and hashes.
         imports: See `Definitions`.
+        literals: The names and texts in the functions' code.
+        assigned: The addresses of the global variables that a function assigns.
+        fillable: The addresses of those that a function reads which adds items to some container.
     """
 
     def __init__(self, roots: Iterable[Any]) -> None:
         self.bindings: list[_Place] = []
         self.contents: list[_Place] = []
         self.imports: dict[str, None] = {}
+        self.literals: set[str] = set()
+        self.assigned: set[Hashable] = set()
+        self.fillable: set[Hashable] = set()
         self._queue = deque(roots)
         self._addresses: set[Hashable] = set()
         self._names: set[str] = set()
@@ -328,9 +354,13 @@ class _Search:
             self._bind(cell, "", partial(_cell_contents, cell))
         uses = _uses(function.__code__)
         self._names |= uses.names
+        self.literals |= uses.names
         self._namespaces.append((vars(function), vars(function)))
         for name in uses.variables:
             self._item(variables, variables, name)
+        self.assigned.update((id(variables), name) for name in uses.assigned)
+        if uses.fills_containers:
+            self.fillable.update((id(variables), name) for name in uses.variables)
         for name in uses.imports:
             with suppress(ImportError):  # a relative import outside a package fails when the function runs
                 module = resolve_name(name, variables.get("__package__"))

@@ -4,6 +4,7 @@ import gc
 import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from threading import Event
 
 import numpy as np
@@ -55,6 +56,44 @@ def shifted(x):
 @controller.sharded
 def scaled(x):
     return RATE * shifted(x)
+
+
+LIMIT, SETTINGS, TABLE = None, {}, None
+
+
+def table():
+    global TABLE
+    if TABLE is None:
+        TABLE = np.ones(1)
+    return TABLE
+
+
+@controller.sharded
+def limited(x):
+    return np.clip(x * table(), 0, LIMIT) * SETTINGS.get("scale", 1)
+
+
+@pytest.mark.parametrize(
+    ("settings", "change", "name"),
+    [
+        ({}, lambda: globals().update(LIMIT=1), "LIMIT"),
+        ({}, lambda: SETTINGS.update(scale=2), "SETTINGS"),
+        ({"scale": 1}, lambda: SETTINGS.update(scale=2), "SETTINGS"),
+        ({"scale": 1}, lambda: SETTINGS.update(began=2), ""),
+        ({}, table, ""),
+    ],
+)
+def test_a_late_setting_is_refused_but_not_a_cache_or_an_unread_entry(comm, monkeypatch, settings, change, name):
+    for variable, value in {"LIMIT": None, "SETTINGS": {**settings}, "TABLE": None}.items():
+        monkeypatch.setitem(globals(), variable, value)
+
+    def program(client):
+        device = client.allocate(1)
+        change()
+        with pytest.raises(ArgumentError, match=f"reads {name},") if name else nullcontext():
+            assert limited.on(device)(client.scatter([2.0], device)).get() == 2
+
+    controller.run(program, comm=comm)
 
 
 @pytest.mark.parametrize("name", ["RATE", "OFFSETS"])
