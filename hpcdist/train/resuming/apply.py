@@ -59,7 +59,7 @@ def apply(situation: LaunchSituation, start: Start, fence: Fence | None) -> Star
 def _foreign_files(situation: LaunchSituation, start: Start) -> list[Path]:
     """Return the files in `--out` that the launch would replace, if no run has written them."""
     out = GivenPath(start.config.out)
-    if situation.run or situation.directory.names or exists(out / RECORD):
+    if start.moves_run or start.finished or situation.directory.names or exists(out / RECORD):
         return []
     return [out / name for name in REPLACED if is_file(out / name)]
 

@@ -156,10 +156,11 @@ def test_settings_of_a_copied_run_need_an_out(resume):
     assert launch(f"--config run/config.toml --resume {resume}").exit_code == 0
 
 
-@pytest.mark.parametrize("name", ["config.toml", "log.csv", "summary.json", "training.png"])
-def test_a_file_that_no_run_has_written_is_kept(name):
+@pytest.mark.parametrize("names", ["config.toml", "log.csv", "summary.json", "training.png", "config.toml log.csv"])
+def test_a_file_that_no_run_has_written_is_kept(names):
     Path("run").mkdir()
-    Path("run", name).write_text("# mine\n")
+    for name in names.split():
+        Path("run", name).write_text("# mine\n")
     for _ in range(2):
         launch("--checkpoint-every 2")
-    assert [path.read_text() for path in Path("run").glob("previous-*/*")] == ["# mine\n"]
+    assert [path.read_text() for path in Path("run").glob("previous-*/*.*")] == ["# mine\n"] * len(names.split())
