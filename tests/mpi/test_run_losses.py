@@ -349,7 +349,13 @@ def test_an_own_count_that_changes_no_result_stops_nothing(shared, tmp_path, hea
 
 @pytest.mark.parametrize(
     "after",
-    ["np.save(other, x)", "other.write_text(json.dumps(x))", "with other.open('w') as f: json.dump({'x': x}, f)"],
+    [
+        "np.save(other, x)",
+        "other.write_text(json.dumps(x))",
+        "import csv\nwith other.open('w') as f: csv.writer(f).writerows(enumerate(x))",
+        "with other.open('w') as f:\n    for y in x: f.write(f'{y} ')",
+        "with other.open('w') as f: json.dump({'x': x}, f)",
+    ],
 )
 def test_a_finished_run_does_not_overwrite_its_history_with_an_empty_one(shared, tmp_path, after):
     source = script(before="x = []", below="x.append(float(w[0]))", after=after)

@@ -27,6 +27,8 @@ from hpcdist.util.paths import PACKAGE
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
 WRITERS = re.compile(r"save(z.*|_(?!im|fig).*)?|dumps?|export|to(file|bytes)|write_bytes|create_dataset|log_model")
+LOG_WRITERS = re.compile(r"write(_text|lines|rows?)?|to_(csv|json)|plot|semilog[xy]|loglog")
+TERMINALS = {"stdout", "stderr", "tqdm"}
 READERS = re.compile(r"load(?!s$).*|read.*|from(file|_pretrained)|restore|File")
 # A call that moves or deletes a file, as "module.name(number of arguments)".
 MOVERS = re.compile(r"(os|posix|shutil|subprocess)\.(?!m.*dir|f).*|.*\.(unlink|\w+link_to)\(.*|.*\.re(name|place)\(1\)")
@@ -329,8 +331,9 @@ class Flow:
             is_statement and MOVERS.match(f"{module}.{name}({len(node.args)})")
         ):
             raise _Reached
-        is_writer = name == "write_text" or (WRITERS.fullmatch(name) and name != "dumps")
-        if self.skips_loop and inputs and is_writer:  # it would replace the finished run's file, even if that is a log
+        is_writer = LOG_WRITERS.fullmatch(name) or (WRITERS.fullmatch(name) and name != "dumps")
+        is_file = TERMINALS.isdisjoint(place)
+        if self.skips_loop and inputs and is_writer and is_file:  # the finished run's log would be lost
             raise _Reached
         if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
             names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]

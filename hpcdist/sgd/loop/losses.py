@@ -16,7 +16,7 @@ from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.resume import Resume
 from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
 
-CONSEQUENCE = "would be reset, and can reach a branch, a part or a written model"
+CONSEQUENCE = "would be reset, and can reach a branch, a part or a written file"
 RESET = "let a resume reset {} instead"
 VALUES = "differing values"
 VARIABLES = "differing variables"

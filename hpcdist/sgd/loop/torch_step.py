@@ -370,7 +370,7 @@ class StepState(Part):
         nested.walk(dict(state), leaves.__setitem__)
         if any(path.endswith("/codec") for path in leaves):
             return {}
-        return {"the CompressionState of DDP's hook is not saved; add `codec=state` to Run": "codec"}
+        return {"the CompressionState of DDP's hook is not saved; add `codec=state` to Run, and start anew": "codec"}
 
 
 def _may_hold_others(given: Any) -> bool:
