@@ -7,6 +7,7 @@ from support.compiled_cases import FUNCTIONS, MAIN, check_bits, name_of, write_f
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("known_awareness")]
 SAMPLE = ("lopsided", "rank_order")
+TEAMS = []  # "torus" caches by id(comm), so it would hang if only some ranks reused an address
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +22,7 @@ def folder(tmp_path_factory):
 def test_a_plan_has_the_bits_of_its_function(comm, folder, case, path):
     ranks = 1 << (comm.size.bit_length() - 1) if case == "swing" else comm.size
     team = comm.Split(comm.rank < ranks)
+    TEAMS.append(team)
     for count in (3, 3001) if comm.rank < ranks else ():
         check_bits(team, name_of(case, folder), count, put=gpus.cupy.array, get=gpus.cupy.asnumpy, path=path)
     team.Free()
