@@ -55,6 +55,11 @@ def made_on_the_gpu():
     return nn.Sequential(nn.Flatten(), nn.Dropout(0.3), nn.Linear(36, 4, device="cuda"))
 
 
+def leaving_another_stream():
+    torch.cuda.set_stream(torch.cuda.Stream())
+    return cnn()
+
+
 def of_some_classes(output, y):
     return functional.cross_entropy(output, y.masked_fill(y > 0, -100))
 

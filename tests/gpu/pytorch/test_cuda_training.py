@@ -331,3 +331,10 @@ def test_stages_pass_tuples_and_may_be_frozen(shared, model, settings):
     there = train(shared / "there", device="cuda", **settings)
     assert close(there, train(shared / "here", **settings), DISCRETE if "precision" in settings else ROUNDING)
     assert_resumes(shared, there, settings)
+
+
+@sample
+def test_the_default_stream_is_current_again_after_the_model_function(shared):
+    expected = train(shared / "plain", device="cuda", **BASE)
+    assert train(shared / "other", device="cuda", **BASE | {"model": f"{FILE}:leaving_another_stream"}) == expected
+    assert torch.cuda.current_stream() == torch.cuda.default_stream()
