@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -82,7 +83,20 @@ class Study:
             self._label = on_root(self.comm, lambda: reserved.enter_context(job_label(self.folder)))
             if self._label:
                 self._echo(f"note: another job is using {self.folder}, so this one's files are named {self._label}")
+            else:
+                on_root(self.comm, self._keep_other_results)
             return self._run()
+
+    def _keep_other_results(self) -> None:
+        """Copy aside the files that the study will replace, unless an earlier study has merged them."""
+        files = [file for file in (self.outputs.json, self.outputs.csv, self.outputs.table) if file and exists(file)]
+        is_plain = self.outputs.json in files and b'"sweeps"' not in patiently(files[0].read_bytes)
+        if files and (is_plain or not self._sweep_files()):
+            place = next(filterfalse(exists, (self.folder / f"previous-{number}" for number in count(1))))
+            place.mkdir()
+            for file in files:
+                shutil.copy2(file, place)
+            self._echo(f"note: the study replaces {', '.join(file.name for file in files)}; a copy was made in {place}")
 
     def _run(self) -> int:
         self._echo(f"Scaling study on {', '.join(map(str, self.shapes))}")

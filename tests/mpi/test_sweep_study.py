@@ -204,3 +204,14 @@ def test_a_baseline_that_is_not_measured_is_refused_before_measuring(comm, folde
     with pytest.raises(AgreedError, match=r"--baseline must name one of .*ring; got 'tree'"):
         Study(comm, options(study=folder, baseline="tree")).run()
     assert not [*folder.glob("*.json")]
+
+
+def test_a_study_keeps_the_files_of_a_plain_sweep_but_not_its_own(comm, folder):
+    small = {"min_bytes": 8, "max_bytes": 8}
+    Sweep(comm, options(json=folder / "sweep.json", csv=folder / "sweep.csv", **small)).run()
+    comm.Barrier()
+    plain = {name: (folder / name).read_bytes() for name in ("sweep.json", "sweep.csv")}
+    for _ in range(2):
+        assert Study(comm, options(study=folder, nodes=(2,), **small)).run() == 0
+    kept = [(path.name, path.read_bytes()) for path in folder.glob("previous-*/*")]
+    assert sorted(kept) == sorted(plain.items())
