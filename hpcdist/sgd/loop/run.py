@@ -201,7 +201,7 @@ class Run:
         this does nothing, so that the same command resumes from the latest checkpoint.
 
         If no loop has begun, as in a script that only evaluates, this saves nothing and restores the signal handlers.
-        It then raises `ArgumentError` if the folder has no checkpoint, unless a PyTorch optimizer is among the parts.
+        It then raises `ArgumentError` if the folder has no checkpoint, unless `harmless` has "checkpoint".
         """
         self._driver.finish()
 

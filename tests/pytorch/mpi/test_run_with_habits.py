@@ -311,12 +311,6 @@ def test_a_copy_of_the_model_from_the_top_of_an_epoch_is_kept(shared_folder):
     assert finished(train, shared_folder / "stopped") == finished(train, shared_folder / "whole")
 
 
-def test_a_training_script_may_score_its_initial_weights(shared_folder, caplog):
-    model, optimizer = linear()
-    hpcdist.Run(shared_folder, model=model, optimizer=optimizer).finish()
-    assert "has no checkpoint" in COMM.bcast(caplog.text)
-
-
 def test_a_finished_run_is_not_the_result_of_another_kind_of_optimizer_or_scheduler(shared_folder):
     def train(kind, schedule):
         model = linear()[0]

@@ -58,7 +58,7 @@ def test_a_run_that_only_restores_leaves_the_training_alone(tmp_path):
     weights = np.zeros(2)
     run = Run(tmp_path, weights=weights, save_every=1, comm=COMM)
     for step, _ in run.enumerate(range(4)):
-        Run(tmp_path, weights=(seen := np.zeros(2)), comm=COMM).finish()
+        Run(tmp_path, weights=(seen := np.zeros(2)), comm=COMM, harmless=[] if step else ["checkpoint"]).finish()
         assert seen[0] == step
         weights += 1
     assert newest(str(tmp_path))[0].step == 4
