@@ -12,11 +12,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 from xxhash import xxh3_64_hexdigest
 
 from hpcdist.adapters.arrays import to_array, to_numpy, to_tensor
 from hpcdist.adapters.torch_watching import graph_of, has_checkpoint
+from hpcdist.errors import ArgumentError
 
 Tensors: TypeAlias = Tensor | tuple[Tensor, ...]
 
@@ -98,6 +100,7 @@ class TorchStage:
     ) -> None:
         from hpcdist.parallel.pipeline.stage import TiedWeight
 
+        _refuse_idle_hooks(module)
         self.module, self._output, self._has_declared_ties = module, output or _passed_on, tied is not None
         self.tied = {
             name: TiedWeight(
@@ -158,6 +161,21 @@ class TorchStage:
         """Return a few values of each trained parameter."""
         tensors = (each.detach().flatten() for each in self.module.parameters() if each.requires_grad)
         return [value for tensor in tensors for value in tensor[:: len(tensor) // 16 + 1].tolist()]
+
+
+def _refuse_idle_hooks(module: torch.nn.Module) -> None:
+    """Refuse what relies on autograd to write `.grad`, because a stage adds the gradients itself."""
+    wrappers = (each for each in module.modules() if isinstance(each, DistributedDataParallel))
+    if any(each.process_group.size() > 1 for each in wrappers):
+        raise ArgumentError(
+            "DDP would never average a stage's gradients; pass the plain module, and create "
+            "hpcdist.adapters.torch.Distributed(replicas, module, optimizer) over the ranks that have this stage"
+        )
+    for name, parameter in module.named_parameters():
+        if getattr(parameter, "_post_accumulate_grad_hooks", None):
+            raise ArgumentError(
+                f"a stage would never call the post-accumulate hook of {name}; do its work after the pipeline's step"
+            )
 
 
 def _takes(forward: Callable[..., Any], arguments: tuple[Tensor, ...]) -> bool:

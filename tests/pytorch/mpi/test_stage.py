@@ -149,3 +149,14 @@ def test_stages_pass_tuples_whole_or_as_arguments(schedule):
         (values[0].square().sum() / 2).backward()
     for stage in mine:
         torch.testing.assert_close(*([each.grad for each in its[stage].parameters()] for its in (modules, expected)))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.usefixtures("world")
+def test_a_stage_refuses_what_waits_for_autograd_to_write_its_gradients():
+    layer = nn.Linear(2, 2)
+    with pytest.raises(ArgumentError, match="DDP would never average"):
+        TorchStage(nn.Sequential(nn.parallel.DistributedDataParallel(layer)))
+    layer.bias.register_post_accumulate_grad_hook(print)
+    with pytest.raises(ArgumentError, match="hook of bias"):
+        TorchStage(layer)
