@@ -84,7 +84,7 @@ class Round:
             self._kinds[index] = [1, 0] if is_dense else [0, gradient.sparse_dim()]
             if place is None or not is_dense:
                 self._unbucketed[index] = gradient.detach().clone() if is_dense else gradient.detach()
-        if is_dense and not gradient.requires_grad:
+        if is_dense and not gradient.requires_grad and 0 not in gradient.stride():  # it can take the result
             self._originals[index] = weakref.ref(gradient), gradient.data
         if place is not None:
             place.copy_(gradient.detach()) if is_dense else place.zero_()

@@ -97,6 +97,16 @@ def views_of_gradients_that_are_kept(wrap, data):
 
 
 @loop
+def gradients_that_are_expanded(wrap, data):
+    model, optimizer = wrapped(wrap)
+    for step in range(2):
+        for each in model.parameters():
+            each.grad = data(step).mean().expand_as(each)
+        optimizer.step()
+    return [*model.parameters()]
+
+
+@loop
 def a_history_of_gradients(wrap, data):
     model, optimizer = wrapped(wrap)
     history = []
