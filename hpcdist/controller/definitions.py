@@ -109,7 +109,7 @@ class Definitions:
 
 
 class SharedVariables(Definitions):
-    """What the module-level functions of a script can read, as it is on all ranks before the client's program starts.
+    """The variables of a script's module-level functions, as all ranks have them before the client's program starts.
 
     Attributes:
         traced: The addresses of the places that the functions themselves have changed during a trace.

@@ -66,9 +66,9 @@ def run(
     A module-level function sees the host's global variables, so it is refused if `program` has changed one that it
     reads. Lambdas and nested functions are sent with their variables.
 
-    Hosts keep an array for as long as the client refers to it. If a function
-    raises, every dependent result raises `HostError`, and unrelated work continues. The controller detects a killed job
-    immediately, and an unreachable node after 11 s.
+    Hosts keep an array for as long as the client refers to it. If a function raises, every dependent result raises
+    `HostError`, and unrelated work continues. The controller detects a killed job immediately, and an unreachable node
+    after 11 s.
 
     On GPUs, functions get CuPy arrays, but shapes are inferred with NumPy. A function that calls CuPy itself therefore
     needs `like=`; calls such as `np.zeros_like(x)` serve both libraries. Transfers are staged through host memory.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import shutil
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -29,6 +28,7 @@ from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
 from hpcdist.sweep.shared_folder import job_label
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
+from hpcdist.util.earlier_files import copy_into, numbered_folders
 from hpcdist.util.shutdown import UNFINISHED
 from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.storage import exists, matching, patiently
@@ -92,10 +92,8 @@ class Study:
         files = [file for file in (self.outputs.json, self.outputs.csv, self.outputs.table) if file and exists(file)]
         is_plain = self.outputs.json in files and b'"sweeps"' not in patiently(files[0].read_bytes)
         if files and (is_plain or not self._sweep_files()):
-            place = next(filterfalse(exists, (self.folder / f"previous-{number}" for number in count(1))))
-            place.mkdir()
-            for file in files:
-                shutil.copy2(file, place)
+            place = numbered_folders(self.folder)[-1]
+            copy_into(place, files)
             self._echo(f"note: the study replaces {', '.join(file.name for file in files)}; a copy was made in {place}")
 
     def _run(self) -> int:

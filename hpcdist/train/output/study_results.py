@@ -5,7 +5,6 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
-from itertools import count
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any
@@ -26,6 +25,7 @@ from hpcdist.sweep.record import (
 from hpcdist.sweep.timing import LEAST_SAMPLES
 from hpcdist.train.output.results import LOG
 from hpcdist.util import atomic_files, typed_json
+from hpcdist.util.earlier_files import numbered_folders
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import plural
 from hpcdist.util.storage import exists
@@ -134,7 +134,7 @@ class StudyResults:
             self.folder /= label
             self.folder.mkdir(exist_ok=True)
         if earlier := [name for name in FILES if exists(self.folder / name)]:
-            place = next(path for number in count(1) if not exists(path := self.folder / f"previous-{number}"))
+            place = numbered_folders(self.folder)[-1]
             place.mkdir()
             for name in earlier:
                 (self.folder / name).rename(place / name)

@@ -18,8 +18,9 @@ from hpcdist.checkpoint.writer import set_aside
 from hpcdist.train.output.record import RECORD, RESULT
 from hpcdist.train.output.results import DECISIONS, FIGURE, LOG, SETTINGS, STOPPED, SUMMARY
 from hpcdist.train.resuming.situation import LaunchSituation, Start, StoredRun
-from hpcdist.train.settings.config import BEST, CHECKPOINTS, PREVIOUS, TENSORBOARD
+from hpcdist.train.settings.config import BEST, CHECKPOINTS, TENSORBOARD
 from hpcdist.util.atomic_files import fsync
+from hpcdist.util.earlier_files import copy_into, numbered_folders
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists, is_file, matching, patiently, resolved
 
@@ -43,13 +44,13 @@ def apply(situation: LaunchSituation, start: Start, fence: Fence | None) -> Star
         if fence:
             fence.run(lambda: _move_run(run, folder, situation.directory.place))
     if foreign := _foreign_files(situation, start):
-        folder = _numbered_folders(foreign[0].parent)[-1]
+        folder = numbered_folders(foreign[0].parent)[-1]
         names = ", ".join(path.name for path in foreign)
         notes.append(f"the run replaces {names}; a copy {'was' if fence else 'would be'} made in {folder}")
         if fence:
-            fence.run(lambda: _keep_files(foreign, folder))
+            fence.run(lambda: copy_into(folder, foreign))
     if start.clears_directory:
-        folder = _numbered_folders(situation.directory.path)[-1]
+        folder = numbered_folders(situation.directory.path)[-1]
         notes.append(f"the checkpoints of a finished run {'were' if fence else 'would be'} moved to {folder}")
         if fence:
             fence.run(lambda: _move_checkpoints(situation.directory.path, folder))
@@ -64,17 +65,9 @@ def _foreign_files(situation: LaunchSituation, start: Start) -> list[Path]:
     return [out / name for name in REPLACED if is_file(out / name)]
 
 
-def _keep_files(files: list[Path], folder: Path) -> None:
-    folder.mkdir(exist_ok=True)
-    for path in files:
-        shutil.copy2(path, folder)
-        fsync(folder / path.name)
-    fsync(folder)
-
-
 def _folder_for(run: StoredRun) -> Path:
     """Return a new numbered folder, or the one into which a killed launch has begun to move `run`."""
-    *used, unused = _numbered_folders(run.out)
+    *used, unused = numbered_folders(run.out)
     if not used or any(exists(used[-1] / name) and exists(run.out / name) for name in MOVED):
         return unused
     is_begun = all(_content(used[-1] / name) == _content(run.out / name) for name in COPIED)
@@ -112,7 +105,7 @@ def _place_for_checkpoints(run: StoredRun, usual: Path) -> Path:
         return usual
     if usual.is_symlink():  # a killed launch has begun the move
         return resolved(usual)
-    folder = _numbered_folders(place)[-1]
+    folder = numbered_folders(place)[-1]
     with suppress(OSError):  # without the link, the run still finds them by its ID
         usual.symlink_to(folder)
     return folder
@@ -127,11 +120,3 @@ def _move_checkpoints(directory: Path, folder: Path) -> None:
     (directory / RESULT).unlink(missing_ok=True)
     fsync(folder)
     fsync(directory)
-
-
-def _numbered_folders(parent: Path) -> list[Path]:
-    """Return the numbered folders in `parent`, up to and including the first one that does not exist."""
-    folders = [parent / f"{PREVIOUS}1"]
-    while exists(folders[-1]):
-        folders.append(parent / f"{PREVIOUS}{len(folders) + 1}")
-    return folders

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +18,10 @@ from hpcdist.mpi.collective_errors import on_root
 from hpcdist.mpi.world import topology_of
 from hpcdist.train.method import CheckpointState, RunState
 from hpcdist.train.output.log import Scores
-from hpcdist.train.settings.config import AUTO, BEST, PREVIOUS
+from hpcdist.train.settings.config import AUTO, BEST
+from hpcdist.util.earlier_files import numbered_folders
 from hpcdist.util.paths import GivenPath
-from hpcdist.util.storage import exists, make_folder, patiently
+from hpcdist.util.storage import make_folder, patiently
 from hpcdist.util.user_code import names_code
 
 SCORING_CODE = ("model", "loss", "collate", "eval_collate", "metric")
@@ -96,7 +96,7 @@ class BestCheckpoint:
         return self._record_of(stored.step, rescored[stored.path]), f"{stored.path} was scored again by the edited code"
 
     def _move_aside(self, stored: Checkpoint) -> Path:
-        folder = next(path for number in count(1) if not exists(path := self._directory / f"{PREVIOUS}{number}"))
+        folder = numbered_folders(self._directory)[-1]
         make_folder(folder)
         patiently(lambda: committed(folder) or stored.path.rename(folder / stored.path.name))
         return folder
