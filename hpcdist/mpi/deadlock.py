@@ -56,11 +56,13 @@ ENDED = Standstill("has finished its script and is exiting")
 def own_standstill(known: Collection[int]) -> Standstill | None:
     """Describe the main thread's wait for other ranks, or return None. `known` are all ranks that it works with."""
     needs = WATCHDOG.needs(known)
+    if not needs:  # the main thread is running, and a reference to its frames would keep their variables alive
+        return None
     frames = current_frames()
     entry = _entry_of(frames.get(threading.main_thread().ident or 0))
     has_other_callers = any(_may_call(thread, frames.get(thread.ident or 0)) for thread in threading.enumerate())
     frames.clear()  # it includes this frame, and that cycle would keep the arrays of all threads alive
-    if not needs or not entry:
+    if not entry:
         return None
     return Standstill(
         f"waits in {entry}{_handled_exception()}",

@@ -24,8 +24,9 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
+from operator import attrgetter, call, methodcaller
 from types import FrameType
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from hpcdist.errors import HUNG
 from hpcdist.util.deadlines import map_within
@@ -65,6 +66,19 @@ def current_frames() -> dict[int, FrameType]:
     """
     with no_garbage_collection():
         return sys._current_frames()
+
+
+def _main_thread_position() -> tuple[Any, ...]:
+    """Return the `id` of the main thread's innermost frame, and that frame's file, line and instruction.
+
+    A frame that another thread refers to keeps its variables after it has returned. That would delay the freeing of
+    arrays, and mislead the checks that count references. So one call into C, which no thread interrupts, gets the
+    frame, reads it and drops it.
+    """
+    frames = map(methodcaller("get", threading.main_thread().ident), iter(sys._current_frames, None))
+    readers = id, attrgetter("f_code.co_filename", "f_lineno", "f_lasti")
+    with no_garbage_collection():  # as in `current_frames`
+        return tuple(map(call, readers, frames))
 
 
 def handled_exception(thread: threading.Thread) -> BaseException | None:
@@ -184,15 +198,16 @@ class _MainThread:
 
         Return None if the thread is outside hpcdist, or is sleeping in a polling loop, which has its own timeout.
         """
-        frame = current_frames().get(threading.main_thread().ident or 0)
-        if frame is None or not frame.f_code.co_filename.startswith(PACKAGE):
+        try:
+            frame_id, (path, number, instruction) = _main_thread_position()
+        except AttributeError:  # the thread runs no Python code
             return None
-        path, position = frame.f_code.co_filename, (id(frame), frame.f_lasti)
-        number = frame.f_lineno or 0  # None for an instruction that has no source line
-        del frame  # reading the file lets the main thread run, and the frame would keep its arrays alive
+        if not path.startswith(PACKAGE):
+            return None
+        number = number or 0  # None for an instruction that has no source line
         line = linecache.getline(path, number).strip()
         self._where = f"{path[len(PACKAGE) :]}, line {number}: {line}"
-        return None if any(call in line for call in _SLEEPS) else position
+        return None if any(sleep in line for sleep in _SLEEPS) else (frame_id, instruction)
 
     def describe(self) -> str:
         """Return the process ID and the source line at which the main thread was last seen."""

@@ -1,9 +1,12 @@
-"""Reading the state of other threads never freezes the process."""
+"""Reading the state of other threads never freezes the process, and keeps none of their variables alive."""
 
 import subprocess
 import sys
+import threading
 
 import pytest
+
+from hpcdist.util.watchdog import _MainThread
 
 # One of the thresholds starts a collection inside the interpreter's call, and that frees a `threading.local`.
 PROGRAM = """
@@ -97,3 +100,30 @@ is_holding.wait()
 def test_a_finalizer_at_exit_does_not_wait_for_a_stopped_thread():
     result = subprocess.run([sys.executable, "-c", AT_EXIT], capture_output=True, text=True, timeout=120, check=True)
     assert result.stdout == "1", result.stderr
+
+
+def test_the_watchdog_holds_no_frame_of_the_main_thread_where_threads_can_switch():
+    frame, counts = sys._getframe(), set()
+    started, ended = threading.Lock(), threading.Lock()
+
+    def trace(traced, event, argument):
+        traced.f_trace_opcodes = True
+        counts.add(sys.getrefcount(frame))
+        return trace
+
+    def watch():
+        with started:
+            while sys._current_frames()[threading.main_thread().ident].f_lineno != waits_at:
+                pass
+            sys.settrace(trace)
+            _MainThread().progress()
+            sys.settrace(None)
+        ended.release()
+
+    started.acquire()
+    ended.acquire()
+    threading.Thread(target=watch).start()
+    waits_at = frame.f_lineno + 2
+    started.release()
+    ended.acquire()
+    assert len(counts) == 1
