@@ -76,7 +76,7 @@ def _main_thread_position() -> tuple[Any, ...]:
     frame, reads it and drops it.
     """
     frames = map(methodcaller("get", threading.main_thread().ident), iter(sys._current_frames, None))
-    readers = id, attrgetter("f_code.co_filename", "f_lineno", "f_lasti")
+    readers: tuple[Callable[[Any], Any], ...] = id, attrgetter("f_code.co_filename", "f_lineno", "f_lasti")
     with no_garbage_collection():  # as in `current_frames`
         return tuple(map(call, readers, frames))
 
