@@ -202,8 +202,7 @@ class Router:
         if not method.reduces:
             return Call(measured.nbytes, 1)
         operator, plain = OPERATORS.get(arguments["op"].handle), self._routers.datatypes.get(measured.datatype.handle)
-        has_counts = arguments.get("recvcounts", ()) is not None  # otherwise mpi4py has to gather them first
-        if not (operator and plain and plain.operators & operator.bit and has_counts):
+        if not (operator and plain and plain.operators & operator.bit):
             return Call(measured.nbytes, None)
         return Call(measured.nbytes, plain.size, rounds=chr(plain.code) in "fdFD")
 
@@ -229,6 +228,9 @@ class Router:
         if (path := self._path(method, call)) != SERVED:
             return path
         assert self._engine
+        if arguments.get("recvcounts", ()) is None and not is_in_place(arguments["sendbuf"]):  # as mpi4py does
+            received = measure(arguments["recvbuf"])
+            arguments = arguments | {"recvcounts": self._comm.allgather(received.nbytes // received.datatype.size)}
         return SERVED if self._engine.run(method, arguments, self._routers.algorithm) else BUFFERS
 
     def _survey(self) -> None:

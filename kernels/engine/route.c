@@ -51,7 +51,6 @@ typedef struct {
     bool has_blocks[2];
     int root_only;
     bool reduces;
-    bool has_counts;
 } RouteObject;
 
 /* One call of a method. */
@@ -155,8 +154,7 @@ static Path decide(RouteObject *self, Request *request) {
         return TO_PYTHON;
     }
     PyObject *operator = find_constant(&self->vocabulary.handles, &self->operators, op);
-    PyObject *counts = request->values[RECVCOUNTS];
-    if (!operator || (self->has_counts && (!counts || counts == Py_None))) {
+    if (!operator) {
         return NOT_COVERED;
     }
     if (!buffer->has_type && !open_buffer(&self->vocabulary, buffer)) {
@@ -405,7 +403,6 @@ static PyObject *route_new(PyTypeObject *type, PyObject *arguments, PyObject *Py
         return NULL;
     }
     self->reduces = memchr(self->slots->ob_sval, OPERATOR, (size_t)Py_SIZE(self->slots));
-    self->has_counts = memchr(self->slots->ob_sval, RECVCOUNTS, (size_t)Py_SIZE(self->slots));
     self->source = Py_NewRef(source);
     self->vectorcall = route_call;
     return (PyObject *)self;

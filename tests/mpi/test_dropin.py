@@ -119,10 +119,16 @@ def test_uncovered_operators_and_datatypes_go_to_the_library(always, paths):
     own = MPI.Op.Create(add)
     assert_same_as_library(always, lambda c, x, y: c.Allreduce(x, y, own))
     assert_same_as_library(always, lambda c, x, y: c.Allreduce([x, MPI.TWOINT], [y, MPI.TWOINT], MPI.MAXLOC))
-    assert_same_as_library(always, lambda c, x, y: c.Reduce_scatter(x, y[:N]))
     assert_same_as_library(always, lambda c, x, y: c.Allreduce(x, y), dtype="g")
     own.Free()
-    assert paths == [NOT_COVERED] * 4
+    assert paths == [NOT_COVERED] * 3
+
+
+def test_a_reduce_scatter_without_counts_takes_those_of_the_receive_buffers(always, paths):
+    total = sum(range(always.size))
+    assert_same_as_library(always, lambda c, x, y: c.Reduce_scatter(x, y[:N]))
+    assert_same_as_library(always, lambda c, x, y: c.Reduce_scatter(x[:total], y[: c.rank]))
+    assert paths == [SERVED] * 2
 
 
 @pytest.mark.parametrize(

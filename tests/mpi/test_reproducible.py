@@ -68,12 +68,13 @@ def test_the_drop_in_can_select_it(comm, count):
     wrapped, arrays = hpcdist.wrap(comm, reproducible=True), [each[-count:] for each in values(SIZE, FLOATS[1], 0)]
     wanted, own = canonical(arrays), arrays[RANK]
     for _ in range(2):  # the second call runs in compiled code
-        results = np.empty((4, count), np.float32)
+        results = np.empty((5, count), np.float32)
         wrapped.Allreduce(own, results[0])
         wrapped.Reduce(own, results[1], root=SIZE - 1)
         wrapped.Bcast(results[1], SIZE - 1)
         wrapped.Reduce_scatter_block(np.tile(own, SIZE), results[2])
         results[3] = wrapped.allreduce(own)
+        wrapped.Reduce_scatter(np.tile(own, SIZE), results[4])
         assert (results == wanted).all()
 
 
