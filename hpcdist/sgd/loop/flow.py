@@ -351,13 +351,16 @@ class Flow:
         code = function.__code__
         arguments = dict(zip(code.co_varnames[: code.co_argcount], [*receiver, *node.args], strict=False))
         arguments |= {each.arg: each.value for each in node.keywords if each.arg}
-        own = {*code.co_varnames, *code.co_cellvars}
+        cells = {*code.co_freevars} if isinstance(node.func, ast.Name) and self._value(node.func, scope) else set()
+        cells = {name for name in cells if _is_assigned(code, name)}  # the state of a closure that is itself lost
+        own = {*code.co_varnames, *code.co_cellvars, *cells}
         is_shared = function.__globals__.get("__name__") == scope.objects.get("__name__")
         shared = {place for place in scope.lost if is_shared and place[0] not in own}
         objects = {**function.__globals__, **{name: scope.objects.get(name) for name in code.co_freevars}}
         objects |= dict.fromkeys(own) | {name: _object(_place(each), scope) for name, each in arguments.items()}
         inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=scope.tests)
         inner.lost |= {(name, *keys) for name, each in arguments.items() for keys in self._value(each, scope)}
+        inner.lost |= {(name,) for name in cells}
         inner.derived |= {name for name, each in arguments.items() if self._has_weights(each, scope)}
         if not (inner.lost or inner.tests or code in self.frames or code is self.code):
             return set()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import itertools
 import math
 import random
 import sys
@@ -17,11 +18,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
-from itertools import chain, combinations, islice
+from itertools import chain, combinations, islice, pairwise
 from numbers import Number
-from operator import attrgetter
+from operator import attrgetter, length_hint
 from pathlib import Path
-from types import CodeType, FrameType, ModuleType, SimpleNamespace
+from types import CodeType, FrameType, FunctionType, GeneratorType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -450,7 +451,7 @@ class Variables:
         for name, value in variables_of(frame).items():
             if name not in targets and name.strip("_") and not name.startswith("__") and name in (names or [name]):
                 with suppress(Exception):  # a proxy may fail in any way when it is looked at
-                    summary.update(self._marks((name,), value, skipped, DEPTH))
+                    summary.update(self._marks((name,), _hidden_state(name, value, frame) or value, skipped, DEPTH))
         return summary
 
     def _marks(self, path: tuple, value: Any, skipped: set[int], depth: int) -> Iterator[tuple[tuple, object]]:
@@ -475,7 +476,7 @@ class Variables:
                 yield from self._marks((*path, key if isinstance(key, PLAIN) else hash(key)), item, skipped, depth - 1)
         elif _has_visible_state(value):
             yield path, ""
-            for key, item in [*islice(vars(value).items(), VALUES)]:
+            for key, item in [*islice(_attributes(value), VALUES)]:
                 is_named = len(path) == 1 and len(self._visits) < VALUES and not hasattr(type(value), "state_dict")
                 yield from self._marks((f"{path[0]}.{key}",) if is_named else (*path, key), item, skipped, depth - 1)
 
@@ -677,11 +678,60 @@ def _has_only_saved(value: Any, ids: set[int], depth: int) -> bool:
 
 
 def _has_attributes(value: Any) -> bool:
-    return bool(type(value).__dictoffset__) and not (isinstance(value, type | ModuleType) or inspect.isroutine(value))
+    kind: type = type(value)
+    has_room = kind.__dictoffset__ or _slots(kind)
+    return bool(has_room) and not (isinstance(value, type | ModuleType) or inspect.isroutine(value))
+
+
+def _attributes(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the value of each attribute, in the object's dict or in a slot."""
+    kind: type = type(value)
+    yield from vars(value).items() if kind.__dictoffset__ else ()
+    for name, slot in _slots(kind):
+        with suppress(AttributeError):
+            yield name, slot.__get__(value)
+
+
+@cache
+def _slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
+    members = (vars(each).items() for each in kind.__mro__ if "__slots__" in vars(each))
+    return [(name, each) for name, each in chain.from_iterable(members) if isinstance(each, MemberDescriptorType)]
+
+
+def _hidden_state(name: str, value: Any, frame: FrameType) -> str:
+    """Return the numbers in a closure's `nonlocal` variables, or in an iterator that `frame` passes to `next`."""
+    if isinstance(value, FunctionType) and value.__closure__ and _is_own_file(value.__code__.co_filename):
+        visible = chain.from_iterable(each.f_code.co_cellvars + each.f_code.co_freevars for each in _callers())
+        assigned = _stored_names(value.__code__, 0) - {*visible}
+        cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
+        state = [cell.cell_contents for own, cell in cells if own in assigned]
+    elif name not in _drawn_with_next(frame.f_code) or not isinstance(value, Iterator):
+        return ""
+    elif isinstance(value, GeneratorType) and _is_own_file(value.gi_code.co_filename):
+        state = [*_locals_of(value.gi_frame).values()] if value.gi_frame else []
+    elif type(value) is itertools.count:
+        return repr(value)
+    elif type(value).__module__ == "builtins":
+        state = [length_hint(value)]
+    else:
+        return ""
+    return repr([each for each in state if isinstance(each, Number)])
+
+
+@cache
+def _drawn_with_next(code: CodeType) -> set[object]:
+    """Return the variables that `code` passes to `next`."""
+    names = (each.argval for each in dis.get_instructions(code) if each.opname.startswith("LOAD"))
+    return {second for first, second in pairwise(names) if first == "next" and isinstance(second, str)}
 
 
 def _is_among(value: Any, ids: set[int]) -> bool:
-    return id(value) in ids or (_has_attributes(value) and id(vars(value)) in ids)
+    has_dict = type(value).__dictoffset__ and _has_attributes(value)
+    return id(value) in ids or bool(has_dict and id(vars(value)) in ids)
+
+
+def _is_own_file(file: str) -> bool:
+    return bool(file) and not (file.startswith(LIBRARIES) or "-packages/" in file)
 
 
 def _file_of(kind: type) -> str:
@@ -693,10 +743,8 @@ def _has_visible_state(value: Any) -> bool:
     if not _has_attributes(value):
         return False
     kind = type(value)
-    file = _file_of(kind)
-    is_own = kind.__module__ == "__main__" or (file and not (file.startswith(LIBRARIES) or "-packages/" in file))
-    is_hpcdists = kind.__module__.startswith("hpcdist.")
-    return bool(is_own and not is_hpcdists) or hasattr(kind, "state_dict") or kind in (Namespace, SimpleNamespace)
+    is_own = kind.__module__ == "__main__" or _is_own_file(_file_of(kind))
+    return is_own or hasattr(kind, "state_dict") or kind in (Namespace, SimpleNamespace)
 
 
 def _is_data(value: Any) -> bool:
@@ -747,5 +795,5 @@ def _reachable(parts: Iterable[object]) -> set[int]:
         elif isinstance(value, dict | list | tuple | deque) and len(pending) < SAVED_VALUES:
             pending += islice(value.values() if isinstance(value, dict) else value, SAVED_ITEMS)
         elif _has_attributes(value) and not _is_data(value) and type(value).__module__ != "logging":
-            pending.append(vars(value))
+            pending += [vars(value)] if type(value).__dictoffset__ else [each for _, each in _attributes(value)]
     return found

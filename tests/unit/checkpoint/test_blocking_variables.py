@@ -12,6 +12,7 @@ import os, pickle
 from pathlib import Path
 import numpy as np
 best, best_epoch, scores, models, scratch = 0.0, 0, [], [], np.zeros(2)
+{above}
 for epoch in epochs():
     score = [0.5, 0.9, 0.7][epoch]
 {each}
@@ -24,7 +25,7 @@ IS_BEST = "is_best = score > best; best = max(best, score)"
 SCORES = "scores.append(score)"
 
 
-def blocking(tmp_path, each, unrun="pass", after="pass"):
+def blocking(tmp_path, each, unrun="pass", after="pass", above=""):
     weights = np.zeros(3)
     variables = Variables({}, ())
     found = []
@@ -34,7 +35,9 @@ def blocking(tmp_path, each, unrun="pass", after="pass"):
         yield from range(3)
         found.append(variables.changes([weights], {}, set(), False, False))
 
-    source = SCRIPT.format(each=indent(each, " " * 4), unrun=indent(unrun, " " * 8), after=indent(after, " " * 4))
+    source = SCRIPT.format(
+        above=above, each=indent(each, " " * 4), unrun=indent(unrun, " " * 8), after=indent(after, " " * 4)
+    )
     path = tmp_path / "train.py"
     path.write_text(source)
     exec(compile(source, path, "exec"), {"__name__": "__main__", "w": weights, "epochs": epochs, "never": False})
@@ -134,3 +137,39 @@ def test_what_a_branch_assigns_is_kept_if_it_may_be_read_later(tmp_path, each, a
 
 def test_a_buffer_that_is_resized_and_overwritten_does_not_block(tmp_path):
     assert not blocking(tmp_path, "scratch[0] = score", after="scratch.resize_(3).fill_(1); w += scratch")
+
+
+CLOSURE = """
+def counter():
+    calls = 0
+    def rate():
+        nonlocal calls
+        calls += 1
+        return 1 / calls
+    return rate
+rates = counter()
+"""
+SLOTS = """
+class Base:
+    __slots__ = "rate", "unset"
+class Rates(Base):
+    __slots__ = ()
+rates = Rates()
+rates.rate = 1.0
+"""
+
+
+@pytest.mark.parametrize(
+    ("above", "each", "name"),
+    [
+        (CLOSURE, "rate = rates()", "rates"),
+        (SLOTS, "rates.rate /= 2; rate = rates.rate", "rates.rate"),
+        ("import itertools; rates = itertools.count(1)", "rate = next(rates)", "rates"),
+        ("rates = (0.9**step for step in range(9))", "rate = next(rates)", "rates"),
+        ("rates = iter([0.3, 0.2, 0.1])", "rate = next(rates)", "rates"),
+    ],
+)
+@pytest.mark.parametrize("reaches_weights", [True, False])
+def test_state_outside_of_a_dict_blocks_if_it_reaches_the_weights(tmp_path, above, each, name, reaches_weights):
+    use = "w -= rate" if reaches_weights else "print(rate)"
+    assert blocking(tmp_path, f"{each}; {use}", above=above) == ({name} if reaches_weights else set())
