@@ -89,6 +89,22 @@ class Listed(Plain):
     def forward(self, x):
         return self.blocks[0](super().forward(x)) * self.gain
 
+class Ramped(Plain):
+    steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        return super().forward(x) * min(1, self.steps / 20)
+
+class Counting(Plain):
+    calls = longest = 0
+
+    def forward(self, x):
+        self.calls += 1
+        if len(x) > self.longest:
+            self.longest, self.ones = len(x), torch.ones(len(x), 1)
+        return super().forward(x) * self.ones[: len(x)]
+
 def tied():
     module = Plain()
     module.second.weight = nn.Parameter(module.first.weight.t())
@@ -212,6 +228,7 @@ def run(shared):
         ("Listed", {}, "blocks.0.bias, blocks.0.weight, gain. Each is no parameter"),
         ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
         ("tied", {}, "trained apart: first.weight with second.weight"),
+        ("Ramped", {}, "result depends on steps, which training changes"),
         ("clamping", {}, "hooks of first.weight are not linear"),
         ("clamping_afterwards", {}, "hooks of first.weight are not linear"),
     ],
@@ -219,6 +236,10 @@ def run(shared):
 def test_a_parameter_that_pytorch_would_train_otherwise_is_refused(run, model, others, words):
     with pytest.raises(AgreedError, match=words):
         run(model, **others)
+
+
+def test_counters_and_caches_without_effect_are_allowed(run):
+    assert run("Counting")[1] == run("Plain")[1]
 
 
 @pytest.mark.parametrize(
