@@ -178,10 +178,9 @@ def _learned_samples(data: Dataset, name: str, config: Config, stored: Mapping[s
         return Dataset(path if exists(path) or ORIGIN in stored["data"] else file_of(config, stored))
 
     with suppress(OSError, ValueError), opened() as training:
-        if not (_is_same_path(training.path, name) or overlaps(data, training)):
-            return 0
         validation_cache.validate(training)
-        return training.sizes["train"] if training.digest == stored["data"]["digest"] else None
+        if training.digest == stored["data"]["digest"]:
+            return training.sizes["train"] if _is_same_path(training.path, name) or overlaps(data, training) else 0
     return None
 
 

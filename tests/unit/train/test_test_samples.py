@@ -95,6 +95,9 @@ def test_the_training_file_reveals_its_samples_without_a_record():
     shutil.move("again.h5", "d.h5")
     assert "was not checked for training samples" in hpcdist("evaluate run --data d.npz")
     assert "may have been learned" in hpcdist("evaluate run --data d.h5", code=1)
+    save("unrelated.npz", X + 5, Y)
+    hpcdist("data import unrelated.npz -o d.h5 --force")
+    assert "was not checked for training samples" in hpcdist("evaluate run --data reversed.csv")
 
 
 def test_a_grown_import_in_place_of_the_training_file_is_refused():
