@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 from hpcdist.data.labels import CLASSIFICATION
 from hpcdist.data.tables.cells import bare_number, detect_format, unit_of
 from hpcdist.data.tables.table_columns import ColumnReader, UnclearNotation, kind_of
-from hpcdist.data.tables.table_files import TextTable
+from hpcdist.data.tables.table_files import ParquetTable, TextTable
 from hpcdist.data.tables.table_layout import TableLayout
 from hpcdist.data.tables.table_options import DAY_FIRST, MONTH_FIRST, TableOptions
 
@@ -26,7 +26,7 @@ UNGROUPED = r"^[^\d.,]*[1-9]\d{3,}\D*$"
 POINT_SIGNS = "", "%", "$", "\u00a3", "\u00a5", "\u20b9"  # these do not suggest a country with a decimal comma
 
 
-def settle_decimal_mark(table: TextTable, numeric: Sequence[int], options: TableOptions) -> None:
+def settle_decimal_mark(table: TextTable | ParquetTable, numeric: Sequence[int], options: TableOptions) -> None:
     """Search the whole table for the decimal mark, if its first rows do not show one. `numeric` are feature columns.
 
     Raises:
@@ -40,11 +40,13 @@ def settle_decimal_mark(table: TextTable, numeric: Sequence[int], options: Table
     labels = [bare_number(cell, is_target=True) for cell in table.sample[layout.label]]
     if options.task != CLASSIFICATION and kind_of(labels) == "number":
         numeric = [*numeric, layout.label]
-    unused = (table.sample[column] for column in set(range(layout.width)) - {layout.label, *layout.features})
+    numeric = [column for column in numeric if column not in table.typed]
+    others = set(range(layout.width)) - {layout.label, *layout.features} - table.typed
+    unused = (table.sample[column] for column in others)
     shown = detect_format(map(bare_number, chain.from_iterable(each for each in unused if kind_of(each) == "number")))
     examples = defaultdict[int, dict[str, str]](dict)
     lines: dict[int, int] = {}  # of the first unclear cell in each column
-    for block in () if shown.certain else table.blocks(()):
+    for block in () if shown.certain or not numeric else table.blocks(()):
         marked: list[str] = []
         for column in numeric:
             cells = block.columns[column].unique()

@@ -2,39 +2,110 @@
 
 from __future__ import annotations
 
+import os
 import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote
 
+from hpcdist.data.arrays import PARTS
 from hpcdist.data.files import below
 from hpcdist.data.sample_source import DataError
-from hpcdist.util.storage import is_file
+from hpcdist.util.storage import exists, is_dir, is_file
 
 NULL = "__HIVE_DEFAULT_PARTITION__"
 LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi", "metadata/*.metadata.json": "Iceberg"}
+SUFFIXES = ".parquet", ".parq", ".pq"
+NUMBERED = re.compile(r"(.*?)(\d+)-of-(\d+)")  # as in train-00002-of-00004
 
 
-def parts_of(folder: Path) -> list[Path]:
-    """Return the Parquet files below `folder`, in the order of their numbers, or none if they form two splits.
+def parts_of(folder: Path, follows_links: bool = True) -> list[Path]:
+    """Return the Parquet files below `folder`, in the order of their numbers.
 
     Raises:
         DataError: A log decides which of the files belong to the table.
     """
-    paths = [*below(folder)]
+    paths = list(_entries(folder, [folder.resolve()]) if follows_links else below(folder))
     rooted = ["/" / path.relative_to(folder) for path in paths]
     if kind := next((kind for log, kind in LOGS.items() if any(path.match(f"/{log}") for path in rooted)), None):
         raise DataError(f"{folder} is a table of {kind}, whose files may hold deleted rows; write it as plain Parquet")
-    parts = [
-        path
-        for path in paths
-        if path.suffix.lower() in (".parquet", ".parq", ".pq")
-        and is_file(path)
-        and not any(name.startswith((".", "_")) and "=" not in name for name in path.relative_to(folder).parts)
-    ]
-    names = " ".join(str(path.relative_to(folder)).lower() for path in parts)
-    if re.search(r"\btrain(?![a-z])", names) and re.search(r"\b(test|val(id(ation)?)?)(?![a-z])", names):
-        return []
+    parts = [path for path in paths if path.suffix.lower() in SUFFIXES and _is_listed(folder, path) and is_file(path)]
     return sorted(parts, key=lambda path: re.sub(r"\d+", lambda number: number[0].zfill(20), str(path)))
+
+
+def _entries(folder: Path, visited: list[Path]) -> Iterator[Path]:
+    """Yield everything below `folder`, also in linked folders, unless those overlap with a `visited` one."""
+    for path in sorted(below(folder)):
+        yield path
+        if _is_listed(folder, path) and os.path.islink(path) and is_dir(path):
+            target = path.resolve()
+            if not any(target.is_relative_to(each) or each.is_relative_to(target) for each in visited):
+                visited.append(target)
+                yield from _entries(path, visited)
+
+
+def _is_listed(folder: Path, path: Path) -> bool:
+    """Return whether `path` may belong to the table. Writers hide their own files behind a point or an underscore."""
+    return not any(name.startswith((".", "_")) and "=" not in name for name in path.relative_to(folder).parts)
+
+
+def problems_with(folder: Path, parts: Sequence[Path]) -> Iterator[str]:
+    """Yield the reasons why the `parts` of a folder are less, or more, than one table."""
+    names = [str(part.relative_to(folder)) for part in parts]
+    yield from _mixed_splits(names)
+    yield from _missing_numbers(names)
+    for gone in sorted(_files_in_summary(folder) - {*names}):
+        yield f"its file _metadata lists {gone}, which is missing; restore it, or delete _metadata to use the rest"
+    for path in _entries(folder, [folder.resolve()]):
+        name = path.relative_to(folder)
+        is_part = path.suffix.lower() in SUFFIXES
+        if is_part and name.parts[0] == "_temporary" and not exists(folder / "_SUCCESS"):
+            yield "its writer has not finished; write the table again, or delete _temporary to use the finished files"
+        elif not _is_listed(folder, path) or path.name == "lost+found":
+            continue
+        elif (is_part or "=" in path.name) and not exists(path):
+            yield f"{name} is a link whose target is missing; restore that, or delete the link"
+        elif is_dir(path) and not os.access(path, os.R_OK | os.X_OK):
+            yield f"{name} may hold more of its files, but cannot be read; correct its permissions, or move it away"
+
+
+def _mixed_splits(names: Sequence[str]) -> Iterator[str]:
+    splits = PARTS | {"eval": "test"}
+    examples: dict[frozenset[str], str] = {}  # by the splits that a name mentions
+    for name in names:
+        words = re.findall("[a-z]+", name.lower())
+        if mentioned := frozenset(splits[word] for word in words if word in splits):
+            examples.setdefault(mentioned, name)
+    if len(examples) > 1 and any("train" in mentioned for mentioned in examples):
+        yield (
+            f"it has several splits, which would be mixed: {', '.join(examples.values())}; give each its own file "
+            "or folder, and run `hpcdist data import TRAINING TEST -o NEW.h5`"
+        )
+
+
+def _missing_numbers(names: Sequence[str]) -> Iterator[str]:
+    series = defaultdict[tuple[str, int], set[str]](set)
+    for match in filter(None, map(NUMBERED.match, names)):
+        series[match[1], int(match[3])].add(match[2])
+    for (start, count), numbers in series.items():
+        if len(numbers) < count:
+            yield (
+                f"it has only {len(numbers)} of the {count} numbered files {start}*; add the others, or remove "
+                "-of- from the names to use only these"
+            )
+
+
+def _files_in_summary(folder: Path) -> set[str]:
+    from pyarrow import ArrowException, parquet  # arrays do without it
+
+    if is_file(folder / "_metadata"):
+        with suppress(ArrowException), open(folder / "_metadata", "rb") as file:
+            summary = parquet.read_metadata(file)
+            paths = (summary.row_group(number).column(0).file_path for number in range(summary.num_row_groups))
+            return {os.path.normpath(path) for path in paths if path}
+    return set()
 
 
 def partition_of(folder: Path, part: Path) -> dict[str, str]:

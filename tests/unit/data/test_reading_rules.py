@@ -1,5 +1,6 @@
 """Prices, totals, headers, durations and packed values are read with their right values."""
 
+from decimal import Decimal
 from pathlib import Path
 
 import h5py
@@ -124,3 +125,27 @@ def test_a_second_source_is_the_test_set(suffix):
 def test_an_encoding_of_a_newer_format_is_refused():
     with pytest.raises(ValueError, match="from a newer hpcdist"):
         Encoding.from_json({"rules": FORMAT + 1}, "the encoding")
+
+
+def test_two_spellings_of_a_class_with_a_fraction_are_refused():
+    lines = [f"{row % 7},{('1.1', '1.10', '1.2')[row % 3]}" for row in range(30)]
+    with pytest.raises(DataError, match=r"'1\.1' and '1\.10' in column 'code' may be one class or two"):
+        read("a,code", *lines, task="classification")
+    assert len(read("a,code", *lines, task="classification", lenient=True).names) == 2
+
+
+def read_parquet(weights, **options):
+    columns = {"weight": weights, "price": pa.array([Decimal("1.250")] * 40), "y": [1.125, 2.125] * 20}
+    pa.parquet.write_table(pa.table(columns), "t.parquet")
+    x, y = values(importing.read(Path("t.parquet"), options=TableOptions(**options)))
+    assert (x[:, 1].tolist(), y.tolist()) == ([1.25] * 40, [1.125, 2.125] * 20)
+    return x[0, 0]
+
+
+def test_text_in_a_parquet_file_has_a_decimal_mark_but_typed_numbers_have_none():
+    unclear = ["8,625", "7,125"] * 20
+    with pytest.raises(DataError, match="'8,625' in column 'weight': no cell shows whether"):
+        read_parquet(unclear)
+    assert read_parquet(unclear, decimal=",") == read_parquet([*unclear[:-1], "7,5"]) == 8.625
+    assert read_parquet(pa.array(unclear).dictionary_encode(), decimal=".") == 8625
+    assert read_parquet([8.625, 7.125] * 20, decimal=",") == 8.625
