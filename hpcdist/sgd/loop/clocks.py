@@ -14,7 +14,7 @@ from itertools import product
 from hpcdist.sgd.loop.flow import tree_of
 
 RELATIVE_CLOCKS = (time.perf_counter, time.monotonic, time.process_time)
-CLOCK_NAME = re.compile(r"time|clock|counter|monotonic|now", re.IGNORECASE)
+CLOCK_NAME = re.compile(r"time|clock|perf_counter|monotonic|now", re.IGNORECASE)
 NANOSECOND = 1e-9
 
 

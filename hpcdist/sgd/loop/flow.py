@@ -529,6 +529,17 @@ def _is_assigned(code: CodeType, name: str) -> bool:
     return any(isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store) for each in nodes)
 
 
+@cache
+def drawn_with_next(file: str) -> set[str]:
+    """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`."""
+    names: set[str] = set()
+    for node in ast.walk(tree_of(file)):
+        match node:
+            case ast.Call(ast.Name("next"), [iterator, *_]) | ast.Attribute(iterator, "__next__" | "send"):
+                names.update(_place(iterator)[-1:])
+    return names
+
+
 def nodes_of(code: CodeType) -> Iterator[ast.AST]:
     """Yield the syntax nodes of the program's own function or module."""
     for statement in _statements_of(code):

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
-from itertools import chain, combinations, islice, pairwise
+from itertools import chain, combinations, islice
 from numbers import Number
 from operator import attrgetter, length_hint
 from pathlib import Path
@@ -32,7 +32,7 @@ from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.clocks import Clocks
 from hpcdist.sgd.loop.counters import OwnCount, counts_of
-from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, loop_at, places_of
+from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, drawn_with_next, loop_at, places_of
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text, sample_of_unpickled
@@ -115,6 +115,7 @@ class Variables:
         self._reads: dict[CodeType, set[str]] = {}  # the others that it may read before it assigns them
         self._clocks = Clocks()
         self._visits: Counter[str] = Counter()  # by variable, in one summary
+        self._drawn: Collection[object] = ()  # other iterators may be the loop's own source of batches
         self._in_state: set[str] = set()  # variables whose arrays only a save has shown to belong to a part
         self.named: list[str] = []
         self.kept: set[VariableKey] = set()
@@ -448,10 +449,13 @@ class Variables:
             return summary
         skipped = set(saved)
         self._visits.clear()
+        self._drawn = drawn_with_next(frame.f_code.co_filename)
         for name, value in variables_of(frame).items():
             if name not in targets and name.strip("_") and not name.startswith("__") and name in (names or [name]):
                 with suppress(Exception):  # a proxy may fail in any way when it is looked at
-                    summary.update(self._marks((name,), _hidden_state(name, value, frame) or value, skipped, DEPTH))
+                    summary.update(self._marks((name,), value, skipped, DEPTH))
+                    for key, item in _nonlocals(value):
+                        summary.update(self._marks((name, key), item, skipped, DEPTH - 1))
         return summary
 
     def _marks(self, path: tuple, value: Any, skipped: set[int], depth: int) -> Iterator[tuple[tuple, object]]:
@@ -470,6 +474,9 @@ class Variables:
                 yield path, _mark_of_array(value, is_variable=len(path) == 1)
         elif (state := _generator_state(value)) is not None:
             yield path, xxhash.xxh3_64_hexdigest(state)
+        elif type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator):
+            if str(path[-1]).rpartition(".")[2] in self._drawn:
+                yield path, _position_of(value)
         elif (items := _items(value)) is not None:
             yield path, f"{len(value)} items" if isinstance(value, Collection) else ""
             for key, item in islice(items, ITEMS):
@@ -698,31 +705,21 @@ def _slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
     return [(name, each) for name, each in chain.from_iterable(members) if isinstance(each, MemberDescriptorType)]
 
 
-def _hidden_state(name: str, value: Any, frame: FrameType) -> str:
-    """Return the numbers in a closure's `nonlocal` variables, or in an iterator that `frame` passes to `next`."""
+def _nonlocals(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the variables that the program's own closure assigns, unless they belong to a running function."""
     if isinstance(value, FunctionType) and value.__closure__ and _is_own_file(value.__code__.co_filename):
         visible = chain.from_iterable(each.f_code.co_cellvars + each.f_code.co_freevars for each in _callers())
         assigned = _stored_names(value.__code__, 0) - {*visible}
         cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
-        state = [cell.cell_contents for own, cell in cells if own in assigned]
-    elif name not in _drawn_with_next(frame.f_code) or not isinstance(value, Iterator):
-        return ""
-    elif isinstance(value, GeneratorType) and _is_own_file(value.gi_code.co_filename):
-        state = [*_locals_of(value.gi_frame).values()] if value.gi_frame else []
-    elif type(value) is itertools.count:
-        return repr(value)
-    elif type(value).__module__ == "builtins":
-        state = [length_hint(value)]
-    else:
-        return ""
-    return repr([each for each in state if isinstance(each, Number)])
+        yield from ((name, cell.cell_contents) for name, cell in cells if name in assigned)
 
 
-@cache
-def _drawn_with_next(code: CodeType) -> set[object]:
-    """Return the variables that `code` passes to `next`."""
-    names = (each.argval for each in dis.get_instructions(code) if each.opname.startswith("LOAD"))
-    return {second for first, second in pairwise(names) if first == "next" and isinstance(second, str)}
+def _position_of(iterator: Iterator[Any]) -> str:
+    """Return a text that changes as an iterator advances, if it shows that."""
+    if isinstance(iterator, GeneratorType):
+        frame = iterator.gi_frame if _is_own_file(iterator.gi_code.co_filename) else None
+        return repr([each for each in _locals_of(frame).values() if isinstance(each, Number)]) if frame else ""
+    return repr(iterator) if type(iterator) is itertools.count else str(length_hint(iterator))
 
 
 def _is_among(value: Any, ids: set[int]) -> bool:

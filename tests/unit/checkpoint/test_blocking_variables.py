@@ -163,6 +163,9 @@ rates.rate = 1.0
     ("above", "each", "name"),
     [
         (CLOSURE, "rate = rates()", "rates"),
+        (CLOSURE.replace("calls = 0", "calls = np.zeros(3)"), "rate = rates()", "rates"),
+        ("rates = iter([0.3, 0.2, 0.1])\ndef draw(): return next(rates)", "rate = draw()", "rates"),
+        ("all_of = {'rates': iter([0.3, 0.2, 0.1])}", "rate = next(all_of['rates'])", "all_of"),
         (SLOTS, "rates.rate /= 2; rate = rates.rate", "rates.rate"),
         ("import itertools; rates = itertools.count(1)", "rate = next(rates)", "rates"),
         ("rates = (0.9**step for step in range(9))", "rate = next(rates)", "rates"),
