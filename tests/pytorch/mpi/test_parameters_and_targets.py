@@ -96,6 +96,13 @@ class Ramped(Plain):
         self.steps += self.training
         return super().forward(x) * min(1, self.steps / 20)
 
+class Late(Plain):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x) * (1 if self.calls < 5000 else 2)
+
 class Counting(Plain):
     calls = longest = 0
 
@@ -229,6 +236,7 @@ def run(shared):
         ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
         ("tied", {}, "trained apart: first.weight with second.weight"),
         ("Ramped", {}, "result depends on steps, which training changes"),
+        ("Late", {}, "result depends on calls"),
         ("clamping", {}, "hooks of first.weight are not linear"),
         ("clamping_afterwards", {}, "hooks of first.weight are not linear"),
     ],
