@@ -18,7 +18,8 @@ from hpcdist.util.storage import exists, is_dir, is_file
 NULL = "__HIVE_DEFAULT_PARTITION__"
 LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi", "metadata/*.metadata.json": "Iceberg"}
 SUFFIXES = ".parquet", ".parq", ".pq"
-NUMBERED = re.compile(r"(.*?)(\d+)-of-(\d+)")  # as in train-00002-of-00004
+NUMBERED = re.compile(r"(.*?)(\d+)[-_]of[-_](\d+)")  # as in train-00002-of-00004
+COMPRESSED = re.compile(r".*\.parquet\.(gz|gzip|snappy|zst|zstd)", re.IGNORECASE)
 
 
 def parts_of(folder: Path, follows_links: bool = True) -> list[Path]:
@@ -56,15 +57,21 @@ def problems_with(folder: Path, parts: Sequence[Path]) -> Iterator[str]:
     names = [str(part.relative_to(folder)) for part in parts]
     yield from _mixed_splits(names)
     yield from _missing_numbers(names)
+    first_names: dict[Path, str] = {}
+    for part, own in zip(parts, names, strict=True):
+        if (first := first_names.setdefault(part.resolve(), own)) != own:
+            yield f"{first} and {own} are the same file, whose rows would be both learned and tested; remove one link"
     for gone in sorted(_files_in_summary(folder) - {*names}):
         yield f"its file _metadata lists {gone}, which is missing; restore it, or delete _metadata to use the rest"
     for path in _entries(folder, [folder.resolve()]):
         name = path.relative_to(folder)
         is_part = path.suffix.lower() in SUFFIXES
-        if is_part and name.parts[0] == "_temporary" and not exists(folder / "_SUCCESS"):
+        if is_part and "_temporary" in name.parts and not exists(folder / "_SUCCESS"):
             yield "its writer has not finished; write the table again, or delete _temporary to use the finished files"
         elif not _is_listed(folder, path) or path.name == "lost+found":
             continue
+        elif COMPRESSED.fullmatch(path.name):
+            yield f"{name} would be left out; give it the suffix .parquet, or move it away"
         elif (is_part or "=" in path.name) and not exists(path):
             yield f"{name} is a link whose target is missing; restore that, or delete the link"
         elif is_dir(path) and not os.access(path, os.R_OK | os.X_OK):
@@ -72,10 +79,10 @@ def problems_with(folder: Path, parts: Sequence[Path]) -> Iterator[str]:
 
 
 def _mixed_splits(names: Sequence[str]) -> Iterator[str]:
-    splits = PARTS | {"eval": "test"}
+    splits = PARTS | {"eval": "test", "holdout": "test"}
     examples: dict[frozenset[str], str] = {}  # by the splits that a name mentions
     for name in names:
-        words = re.findall("[a-z]+", name.lower())
+        words = map(str.lower, re.findall("[A-Z]?[a-z]+|[A-Z]+", name))
         if mentioned := frozenset(splits[word] for word in words if word in splits):
             examples.setdefault(mentioned, name)
     if len(examples) > 1 and any("train" in mentioned for mentioned in examples):
@@ -93,8 +100,10 @@ def _missing_numbers(names: Sequence[str]) -> Iterator[str]:
         if len(numbers) < count:
             yield (
                 f"it has only {len(numbers)} of the {count} numbered files {start}*; add the others, or remove "
-                "-of- from the names to use only these"
+                "'of' from the names to use only these"
             )
+        elif sum(other == start for other, _ in series) > 1:
+            yield f"it has several sets of the numbered files {start}*; remove those of the older export"
 
 
 def _files_in_summary(folder: Path) -> set[str]:

@@ -40,6 +40,9 @@ def files_read(**options):
         (["training_data/train", "training_data/eval"], "several splits"),
         (["split=train/0", "split=dev/0"], "several splits"),
         (["a-00000-of-00003-ab", "a-00002-of-00003-cd"], "only 2 of the 3 numbered files"),
+        (["trainData", "holdoutData"], "several splits"),
+        (["part_0_of_3", "part_2_of_3"], "only 2 of the 3 numbered files"),
+        (["a-0-of-1", "a-0-of-2", "a-1-of-2"], "several sets of the numbered files"),
         (["0", "_temporary/0/1"], "its writer has not finished"),
     ],
 )
@@ -83,6 +86,14 @@ def test_a_linked_folder_is_read_once():
     Path("t/latest").symlink_to("year=1")
     Path("elsewhere/back").symlink_to("..")
     assert (files_read(), files_read(lenient=True)) == (2, 1)
+
+
+@pytest.mark.parametrize(("name", "words"), [("latest.parquet", "the same file"), ("1.parquet.gzip", "be left out")])
+def test_a_file_that_would_count_twice_or_never_is_refused(name, words):
+    write("0")
+    Path("t", name).symlink_to("0.parquet")
+    with pytest.raises(DataError, match=words):
+        files_read()
 
 
 @pytest.mark.parametrize("name", ["1.parquet", "year=2"])
