@@ -163,6 +163,8 @@ def on_all_through(
         raise_together(gather(problem))
     except RuntimeError as agreed:
         raise agreed from own_error
+    finally:
+        del own_error  # as in `raise_together`
     return result  # type: ignore[return-value]  # it is None only if `action` returns None
 
 
@@ -252,7 +254,10 @@ def raise_together(problems: Sequence[str | None], error: type[AgreedError] = Ag
     if any(problem is not None for problem in problems):
         agreed = Failure.joined(format_rank_messages(problems), problems).as_error(error)
         agreed.problems = tuple(problems)
-        raise agreed
+        try:
+            raise agreed
+        finally:
+            del agreed  # a cycle with this frame would keep all callers' variables alive after the error is handled
 
 
 def format_rank_messages(texts: Sequence[str | None]) -> str:

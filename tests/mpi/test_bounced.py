@@ -1,9 +1,11 @@
 """Single-node all-reduce of ordinary arrays through shared-memory bounce buffers."""
 
+import gc
 import random
 import re
 import threading
 import time
+import weakref
 
 import numpy as np
 import pytest
@@ -258,6 +260,20 @@ def test_auto_sends_messages_once_the_bounce_buffers_of_a_process_fill_their_bud
     monkeypatch.setattr(shared_memory, "BOUNCE_BUDGET", 0 if RANK == LAST else 1 << 30)
     assert "other plans and communicators have" in hpcdist.plan(comm, np.zeros(5000)).why
     assert hpcdist.plan(comm, np.zeros(5000), algorithm="shared").executor == "bounce_buffers"
+
+
+def test_a_fallback_keeps_no_variable_of_the_caller_alive(comm, monkeypatch):
+    def plan_beside_an_array():
+        array = np.zeros(1)
+        hpcdist.plan(comm, np.zeros(5000)).close()
+        return weakref.ref(array)
+
+    monkeypatch.setattr(shared_memory, "BOUNCE_BUDGET", 0)
+    gc.disable()
+    try:
+        assert plan_beside_an_array()() is None
+    finally:
+        gc.enable()
 
 
 def table(algorithm):
