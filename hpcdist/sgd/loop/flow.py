@@ -540,6 +540,11 @@ def drawn_with_next(file: str) -> set[str]:
     return names
 
 
+def is_own_file(file: str) -> bool:
+    """Return whether a source file belongs to the program, and not to a library."""
+    return bool(file) and not (file.startswith(LIBRARIES) or "-packages/" in file)
+
+
 def nodes_of(code: CodeType) -> Iterator[ast.AST]:
     """Yield the syntax nodes of the program's own function or module."""
     for statement in _statements_of(code):
@@ -549,7 +554,7 @@ def nodes_of(code: CodeType) -> Iterator[ast.AST]:
 @cache
 def _statements_of(code: CodeType) -> list[ast.stmt]:
     """Return the body of the program's own function or module, or nothing for a library's or one without source."""
-    if code.co_filename.startswith(LIBRARIES) or "-packages/" in code.co_filename:
+    if not is_own_file(code.co_filename):
         return []
     tree = tree_of(code.co_filename)
     if code.co_name == "<module>":

@@ -32,7 +32,7 @@ from hpcdist.checkpoint.nested import is_tensor, walk
 from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.clocks import Clocks
 from hpcdist.sgd.loop.counters import OwnCount, counts_of
-from hpcdist.sgd.loop.flow import LIBRARIES, Flow, Place, computed_from, drawn_with_next, loop_at, places_of
+from hpcdist.sgd.loop.flow import Flow, Place, computed_from, drawn_with_next, is_own_file, loop_at, places_of
 from hpcdist.sgd.loop.kept import VariableKey, copied, place_of, state_of
 from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_text, sample_of_unpickled
@@ -707,7 +707,7 @@ def _slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
 
 def _nonlocals(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the variables that the program's own closure assigns, unless they belong to a running function."""
-    if isinstance(value, FunctionType) and value.__closure__ and _is_own_file(value.__code__.co_filename):
+    if isinstance(value, FunctionType) and value.__closure__ and is_own_file(value.__code__.co_filename):
         visible = chain.from_iterable(each.f_code.co_cellvars + each.f_code.co_freevars for each in _callers())
         assigned = _stored_names(value.__code__, 0) - {*visible}
         cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
@@ -717,7 +717,7 @@ def _nonlocals(value: Any) -> Iterator[tuple[str, Any]]:
 def _position_of(iterator: Iterator[Any]) -> str:
     """Return a text that changes as an iterator advances, if it shows that."""
     if isinstance(iterator, GeneratorType):
-        frame = iterator.gi_frame if _is_own_file(iterator.gi_code.co_filename) else None
+        frame = iterator.gi_frame if is_own_file(iterator.gi_code.co_filename) else None
         return repr([each for each in _locals_of(frame).values() if isinstance(each, Number)]) if frame else ""
     return repr(iterator) if type(iterator) is itertools.count else str(length_hint(iterator))
 
@@ -725,10 +725,6 @@ def _position_of(iterator: Iterator[Any]) -> str:
 def _is_among(value: Any, ids: set[int]) -> bool:
     has_dict = type(value).__dictoffset__ and _has_attributes(value)
     return id(value) in ids or bool(has_dict and id(vars(value)) in ids)
-
-
-def _is_own_file(file: str) -> bool:
-    return bool(file) and not (file.startswith(LIBRARIES) or "-packages/" in file)
 
 
 def _file_of(kind: type) -> str:
@@ -740,7 +736,7 @@ def _has_visible_state(value: Any) -> bool:
     if not _has_attributes(value):
         return False
     kind = type(value)
-    is_own = kind.__module__ == "__main__" or _is_own_file(_file_of(kind))
+    is_own = kind.__module__ == "__main__" or is_own_file(_file_of(kind))
     return is_own or hasattr(kind, "state_dict") or kind in (Namespace, SimpleNamespace)
 
 
