@@ -295,7 +295,7 @@ def test_a_run_that_has_no_digest_of_its_unpickled_arrays_resumes(shared, monkey
         return weights
 
     with monkeypatch.context() as as_in_0_11:
-        as_in_0_11.setattr("hpcdist.sgd.loop.variables.sample_of_unpickled", lambda _: None)
+        as_in_0_11.setattr("hpcdist.sgd.loop.objects.sample_of_unpickled", lambda _: None)
         stopped(train, shared, 2, COMM)
     assert (finished(train, shared) == 306).all()
 

@@ -10,11 +10,12 @@ from mpi4py import MPI
 
 from hpcdist.checkpoint.nested import items_of
 from hpcdist.sgd.loop.batches import fingerprint
+from hpcdist.sgd.loop.frames import holders_of, loop_frame, reassigned
 from hpcdist.sgd.loop.kept import VariableKey, pasted_lines, place_of, remedy, with_state
 from hpcdist.sgd.loop.notes import ANYWAY, Problems, RunNotes, diagnostic, or_harmless
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.resume import Resume
-from hpcdist.sgd.loop.variables import Changes, Variables, holders_of, loop_frame, reassigned
+from hpcdist.sgd.loop.variables import Changes, Variables
 
 CONSEQUENCE = "would be reset, and can reach a branch, a part or a written file"
 RESET = "let a resume reset {} instead"
