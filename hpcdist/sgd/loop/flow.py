@@ -351,7 +351,7 @@ class Flow:
         code = function.__code__
         arguments = dict(zip(code.co_varnames[: code.co_argcount], [*receiver, *node.args], strict=False))
         arguments |= {each.arg: each.value for each in node.keywords if each.arg}
-        cells = {*code.co_freevars} if isinstance(node.func, ast.Name) and self._value(node.func, scope) else set()
+        cells = {*code.co_freevars} if _place(node.func) and self._value(node.func, scope) else set()
         cells = {name for name in cells if _is_assigned(code, name)}  # the state of a closure that is itself lost
         own = {*code.co_varnames, *code.co_cellvars, *cells}
         is_shared = function.__globals__.get("__name__") == scope.objects.get("__name__")

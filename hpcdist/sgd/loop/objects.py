@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import itertools
 import math
@@ -129,21 +130,31 @@ def _slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
     return [(name, each) for name, each in chain.from_iterable(members) if isinstance(each, MemberDescriptorType)]
 
 
-def nonlocals_of(value: Any) -> Iterator[tuple[str, Any]]:
+def nonlocals_of(value: FunctionType) -> Iterator[tuple[str, Any]]:
     """Yield the variables that the program's own closure assigns, unless they belong to a running function."""
-    if isinstance(value, FunctionType) and value.__closure__ and is_own_file(value.__code__.co_filename):
+    if value.__closure__ and is_own_file(value.__code__.co_filename):
         visible = chain.from_iterable(each.f_code.co_cellvars + each.f_code.co_freevars for each in callers())
         assigned = stored_names(value.__code__, 0) - {*visible}
         cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
         yield from ((name, cell.cell_contents) for name, cell in cells if name in assigned)
 
 
-def position_of(iterator: Iterator[Any]) -> str:
-    """Return a text that changes as an iterator advances, if it shows that."""
+def is_builtin_iterator(value: Any) -> bool:
+    """Return whether `value` is a generator, or an iterator of a built-in type or of `itertools`."""
+    return type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator)
+
+
+def position_of(iterator: Iterator[Any], depth: int) -> str:
+    """Return a text that changes as an iterator advances, if it or a source within `depth` shows that."""
     if isinstance(iterator, GeneratorType):
         frame = iterator.gi_frame if is_own_file(iterator.gi_code.co_filename) else None
         return repr([each for each in locals_of(frame).values() if isinstance(each, Number)]) if frame else ""
-    return repr(iterator) if type(iterator) is itertools.count else str(length_hint(iterator))
+    if type(iterator) is itertools.count:
+        return repr(iterator)
+    held = gc.get_referents(iterator) if depth else []
+    if isinstance(iterator, zip | map):  # these keep their sources in a tuple
+        held = [item for each in held if type(each) is tuple for item in each]
+    return repr([length_hint(iterator), *(position_of(each, depth - 1) for each in held if is_builtin_iterator(each))])
 
 
 def is_among(value: Any, ids: set[int]) -> bool:

@@ -186,8 +186,8 @@ class Run:
         chooses a file to load, copy or delete. Lists and sums that are only logged start anew. The check follows your
         own functions and methods, but not lambdas, libraries or a second name for a list or a dict. It recognises a
         library's logging calls by their names. It sees only a sample of a large array, and only those iterators that
-        the script passes to `next` and that show a position, which `itertools.cycle` does not. Without source, as under
-        `python -c`, it refuses nothing.
+        the script passes to `next` and that draw from a container, a count or your own generator. Without source, as
+        under `python -c`, it refuses nothing.
 
         Example:
             best = run.restored("best", best)

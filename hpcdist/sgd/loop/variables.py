@@ -15,7 +15,7 @@ from functools import partial
 from itertools import chain, combinations, islice
 from numbers import Number
 from operator import attrgetter
-from types import CodeType, FrameType, SimpleNamespace
+from types import CodeType, FrameType, FunctionType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -54,6 +54,7 @@ from hpcdist.sgd.loop.objects import (
     has_visible_state,
     is_among,
     is_array,
+    is_builtin_iterator,
     is_data,
     is_saved_in,
     items_of,
@@ -465,8 +466,6 @@ class Variables:
             if name not in targets and name.strip("_") and not name.startswith("__") and name in (names or [name]):
                 with suppress(Exception):  # a proxy may fail in any way when it is looked at
                     summary.update(self._marks((name,), value, skipped, DEPTH))
-                    for key, item in nonlocals_of(value):
-                        summary.update(self._marks((name, key), item, skipped, DEPTH - 1))
         return summary
 
     def _marks(self, path: tuple, value: Any, skipped: set[int], depth: int) -> Iterator[tuple[tuple, object]]:
@@ -485,9 +484,12 @@ class Variables:
                 yield path, mark_of_array(value, is_variable=len(path) == 1)
         elif (state := generator_state(value)) is not None:
             yield path, xxhash.xxh3_64_hexdigest(state)
-        elif type(value).__module__ in ("builtins", "itertools") and isinstance(value, Iterator):
+        elif is_builtin_iterator(value):
             if str(path[-1]).rpartition(".")[2] in self._drawn:
-                yield path, position_of(value)
+                yield path, position_of(value, DEPTH)
+        elif isinstance(value, FunctionType):
+            for key, item in nonlocals_of(value):
+                yield from self._marks((*path, key), item, skipped, depth - 1)
         elif (items := items_of(value)) is not None:
             yield path, f"{len(value)} items" if isinstance(value, Collection) else ""
             for key, item in islice(items, ITEMS):

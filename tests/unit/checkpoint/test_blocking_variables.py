@@ -170,6 +170,13 @@ rates.rate = 1.0
         ("import itertools; rates = itertools.count(1)", "rate = next(rates)", "rates"),
         ("rates = (0.9**step for step in range(9))", "rate = next(rates)", "rates"),
         ("rates = iter([0.3, 0.2, 0.1])", "rate = next(rates)", "rates"),
+        ("from itertools import *; rates = cycle([0.3, 0.2])", "rate = next(rates)", "rates"),
+        ("from itertools import *; rates = cycle(np.linspace(1, 2, 9).tolist())", "rate = next(rates)", "rates"),
+        ("from itertools import *; rates = islice(count(1), 1, None)", "rate = next(rates)", "rates"),
+        ("from itertools import *; rates = chain([0.1, 0.2], repeat(0.3))", "rate = next(rates)", "rates"),
+        ("rates = map(float, range(9))", "rate = next(rates)", "rates"),
+        ("rates = enumerate(zip(range(9), range(9)))", "rate = next(rates)[0]", "rates"),
+        (f"{CLOSURE}all_of = {{'rate': rates}}; del rates", "rate = all_of['rate']()", "all_of"),
     ],
 )
 @pytest.mark.parametrize("reaches_weights", [True, False])
