@@ -103,6 +103,15 @@ class Late(Plain):
         self.calls += 1
         return super().forward(x) * (1 if self.calls < 5000 else 2)
 
+class Tallied(Plain):
+    def __init__(self):
+        super().__init__()
+        self.tally = {"steps": 0, "ramp": 20}
+
+    def forward(self, x):
+        self.tally["steps"] += self.training
+        return super().forward(x) * min(1, self.tally["steps"] / self.tally["ramp"])
+
 class Counting(Plain):
     calls = longest = 0
 
@@ -237,6 +246,7 @@ def run(shared):
         ("tied", {}, "trained apart: first.weight with second.weight"),
         ("Ramped", {}, "result depends on steps, which training changes"),
         ("Late", {}, "result depends on calls"),
+        ("Tallied", {}, r"result depends on tally\['steps'\], which"),
         ("clamping", {}, "hooks of first.weight are not linear"),
         ("clamping_afterwards", {}, "hooks of first.weight are not linear"),
     ],
