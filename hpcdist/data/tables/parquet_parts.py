@@ -61,8 +61,7 @@ def problems_with(folder: Path, parts: Sequence[Path]) -> Iterator[str]:
     for part, own in zip(parts, names, strict=True):
         if (first := first_names.setdefault(part.resolve(), own)) != own:
             yield f"{first} and {own} are the same file, whose rows would be both learned and tested; remove one link"
-    for gone in sorted(_files_in_summary(folder) - {*names}):
-        yield f"its file _metadata lists {gone}, which is missing; restore it, or delete _metadata to use the rest"
+    yield from _differences_from_summary(folder, names)
     for path in _entries(folder, [folder.resolve()]):
         name = path.relative_to(folder)
         is_part = path.suffix.lower() in SUFFIXES
@@ -106,15 +105,24 @@ def _missing_numbers(names: Sequence[str]) -> Iterator[str]:
             yield f"it has several sets of the numbered files {start}*; remove those of the older export"
 
 
-def _files_in_summary(folder: Path) -> set[str]:
+def _differences_from_summary(folder: Path, names: Sequence[str]) -> Iterator[str]:
     from pyarrow import ArrowException, parquet  # arrays do without it
 
-    if is_file(folder / "_metadata"):
-        with suppress(ArrowException), open(folder / "_metadata", "rb") as file:
-            summary = parquet.read_metadata(file)
-            paths = (summary.row_group(number).column(0).file_path for number in range(summary.num_row_groups))
-            return {os.path.normpath(path) for path in paths if path}
-    return set()
+    def metadata(name: str) -> parquet.FileMetaData:
+        with open(folder / name, "rb") as file:
+            return parquet.read_metadata(file)
+
+    if not is_file(folder / "_metadata"):
+        return
+    with suppress(ArrowException):  # a damaged part is reported when it is read
+        summary = metadata("_metadata")
+        paths = (summary.row_group(number).column(0).file_path for number in range(summary.num_row_groups))
+        listed = {os.path.normpath(path) for path in paths if path}
+        for gone in sorted(listed - {*names}):
+            yield f"its file _metadata lists {gone}, which is missing; restore it, or delete _metadata to use the rest"
+        for name in names if listed else ():
+            if name not in listed and metadata(name).num_rows:
+                yield f"its file _metadata does not list {name}; remove that file, or delete _metadata to use it"
 
 
 def partition_of(folder: Path, part: Path) -> dict[str, str]:

@@ -127,9 +127,10 @@ def test_an_encoding_of_a_newer_format_is_refused():
         Encoding.from_json({"rules": FORMAT + 1}, "the encoding")
 
 
-def test_two_spellings_of_a_class_with_a_fraction_are_refused():
-    lines = [f"{row % 7},{('1.1', '1.10', '1.2')[row % 3]}" for row in range(30)]
-    with pytest.raises(DataError, match=r"'1\.1' and '1\.10' in column 'code' may be one class or two"):
+@pytest.mark.parametrize("codes", [("1.1", "1.10", "1.2"), ("1", "01", "2")])
+def test_two_spellings_of_a_class_are_refused(codes):
+    lines = [f"{row % 7},{codes[row % 3]}" for row in range(30)]
+    with pytest.raises(DataError, match=f"'{codes[0]}' and '{codes[1]}' in column 'code' may be one class or two"):
         read("a,code", *lines, task="classification")
     assert len(read("a,code", *lines, task="classification", lenient=True).names) == 2
 

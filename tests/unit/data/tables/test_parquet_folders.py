@@ -68,13 +68,17 @@ def test_other_names_are_one_table(names):
     assert files_read() == 2
 
 
-def test_a_file_that_the_summary_lists_must_exist():
+def test_the_files_must_be_those_of_the_summary():
     collected = []
     write("0", "1", metadata_collector=collected)
     for number, each in enumerate(collected):
         each.set_file_path(f"{number}.parquet")
     pa.parquet.write_metadata(TABLE.schema, "t/_metadata", collected)
+    pa.parquet.write_table(TABLE[:0], "t/empty.parquet")
     assert files_read() == 2
+    write("2")
+    with pytest.raises(DataError, match=r"_metadata does not list 2\.parquet"):
+        files_read()
     Path("t/1.parquet").unlink()
     with pytest.raises(DataError, match=r"_metadata lists 1\.parquet, which is missing"):
         files_read()
