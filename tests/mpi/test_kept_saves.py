@@ -1,6 +1,7 @@
 """A save stores all that it gets or refuses, and a run never starts over beside the checkpoints that it was given."""
 
 import shutil
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -178,3 +179,20 @@ def test_export_of_weights_that_differ_needs_a_rank(comm, folder, tmp_path):
     assert export("--rank", str(comm.rank)).exit_code == 0
     with np.load(tmp_path / "w.npz") as exported:
         np.testing.assert_equal({**exported}, {f"model/{name}": array for name, array in own.items()})
+
+
+@pytest.mark.parametrize("codec", ["topk:0.1", "float16", ""])
+def test_a_kept_state_is_refused_while_its_residuals_are_outdated(comm, folder, codec):
+    optimizer = hpcdist.DistributedOptimizer(comm, {"w": np.zeros(200, np.float32)}, "sgd", 0.1, codec=codec)
+    kept = optimizer.state_dict()
+    has_residuals = any(name.startswith("codec/") for name in kept)
+    with optimizer, Store(comm, folder) as store:
+        store.save(0, kept)
+        optimizer.step({"w": np.arange(200, dtype=np.float32)})
+        with pytest.raises(AgreedError, match=r"state_dict\(\) anew") if has_residuals else nullcontext():
+            store.save(1, {"optimizer": kept})
+        store.save(2, optimizer.state_dict())
+        store.restore_newest(kept)
+        optimizer.load_state_dict(kept)
+        store.save(3, kept)
+    assert has_residuals == (codec == "topk:0.1")
