@@ -50,6 +50,7 @@ class Dates:
         self.short_year = ""
         self._as_spreadsheets = as_spreadsheets
         self._short_date = ""
+        self._centuries: list[tuple[float, float]] = []  # extremes of dates with short years: as read, and after 1968
         self._extremes: list[tuple[float, float]] = []  # of dates such as 24/03/01: with the year last, and first
 
     @property
@@ -57,6 +58,12 @@ class Dates:
         """A cell such as 24/03/01, if all such dates are valid and closer together with the year first; else ""."""
         as_read, with_year_first = np.ptp(self._extremes or [(0, 0)], 0)
         return self._short_date if with_year_first < as_read else ""
+
+    @property
+    def may_be_later(self) -> bool:
+        """Whether the dates are closer together if the years 30 to 68 are after 2000, as in a series up to 2035."""
+        as_read, later = np.ptp(self._centuries or [(0, 0)], 0)
+        return bool(later < as_read - CENTURY / 2)
 
     def parse(self, cells: pa.Array) -> NDArray[np.float64]:
         """Return the seconds of each text cell. Null cells give NaN, and so does the first cell that is no date."""
@@ -77,11 +84,18 @@ class Dates:
                 self._compare_orders(rest, seconds[pending], form)
             if "%y" in form and form in _AMBIGUOUS[self.day_first]:
                 self._compare_with_year_first(rest, seconds[pending], form)
-            if "%y" in form and self._as_spreadsheets and (late := pending[seconds[pending] >= PIVOT]).size:
-                seconds[late] -= CENTURY
-                self.short_year = self.short_year or texts[late[0]].as_py()
+            if "%y" in form and self._as_spreadsheets:
+                seconds[pending] = self._before_pivot(rest, seconds[pending])
             pending = pending[np.isnan(seconds[pending])]
         return seconds[coded.indices.fill_null(len(texts)).to_numpy()]
+
+    def _before_pivot(self, texts: pa.Array, seconds: NDArray) -> NDArray[np.float64]:
+        is_late = seconds >= PIVOT
+        moved = seconds - CENTURY * is_late
+        self._centuries += [(extreme(moved), extreme(seconds)) for extreme in (np.nanmin, np.nanmax)]
+        if is_late.any():
+            self.short_year = self.short_year or texts[int(is_late.argmax())].as_py()
+        return moved
 
     def _compare_with_year_first(self, texts: pa.Array, seconds: NDArray, form: str) -> None:
         other = _strptime(texts, form[2].join(("%y", "%m", "%d")) + form[len("%d/%m/%y") :])

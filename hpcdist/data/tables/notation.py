@@ -116,6 +116,8 @@ def check_date_order(layout: TableLayout, readers: Sequence[ColumnReader], optio
                 f"{dates.year_first!r} in {what} may start with the year; if it does, write the years with four "
                 f"digits, and if not, {remedy}"
             )
+        if dates.may_be_later:
+            layout.refuse(f"{dates.short_year!r} in {what} may be after 2029; write the years with four digits")
         if dates.example and not (dates.is_proven or is_shown):
             problem = f"no date shows whether {dates.example!r} in {what} starts with the day or the month"
             layout.refuse(f"{problem}; {remedy}", error=UnclearNotation)

@@ -290,6 +290,15 @@ def test_a_year_of_two_digits_is_read_as_spreadsheets_do(read):
     assert any("'1/13/62'" in note and "four digits" in note for note in source.notes)
 
 
+def test_short_years_on_both_sides_of_2030_are_refused_unless_they_fill_the_century(read):
+    def table(years):
+        return "day,label\n" + "".join(f"1/13/{year % 100:02},{year % 2}\n" for year in years)
+
+    with pytest.raises(ValueError, match="'1/13/30' in column 'day' may be after 2029"):
+        read(table([*range(2027, 2034)] * 4))
+    assert np.ptp(read(table(range(1930, 2027)))[0][:, 0]) / 86_400 == pytest.approx(96 * 365.25, abs=1)
+
+
 def test_stray_quotes_between_tabs_swallow_no_rows(read):
     rows = [f"{n / 2}\tkind{n % 3}\t{n % 2}\n" for n in range(60)]
     rows[5] = '2.5\t"kind\t1\n'
