@@ -21,6 +21,7 @@ from hpcdist.data.labels import REGRESSION
 from hpcdist.data.matching import (
     ENCODING,
     has_stand_in_test_set,
+    overlap_warnings,
     scale_warnings,
 )
 from hpcdist.data.sample_source import DataError, SampleSource
@@ -68,7 +69,11 @@ def open_for_evaluation(
     """
     if not is_other_data:
         copy_folder = _copy_folder_for_evaluation(comm, config, metadata)
-        return open_data(comm, config, stored=metadata, copy_folder=copy_folder), []
+        own = open_data(comm, config, stored=metadata, copy_folder=copy_folder)
+        if not isinstance(own, Dataset) or own.is_test_learned or config.data in BUILTIN_DATASETS:
+            return own, []
+        with closed_on_error(own):
+            return own, on_root(comm, lambda: overlap_warnings(own, GivenPath(config.data)))
     config = replace(config, validation=0.0)
     if config.encoding:
         on_root(comm, lambda: check_encoding(config))

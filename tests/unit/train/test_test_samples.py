@@ -165,6 +165,7 @@ def test_a_supplied_test_set_may_have_duplicates():
     for name in ("some", "discrete"):
         said = " ".join(hpcdist(f"{TRAIN} {name}.npz --out {name}").split())
         assert ("over a tenth of the test samples" in said) == (name == "some")
+        assert ("over a tenth" in " ".join(hpcdist(f"evaluate {name}").split())) == (name == "some")
 
 
 @pytest.mark.parametrize("split", ["test", "validation"])
