@@ -112,11 +112,31 @@ class Tallied(Plain):
         self.tally["steps"] += self.training
         return super().forward(x) * min(1, self.tally["steps"] / self.tally["ramp"])
 
+class Centred(Plain):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(()), persistent=False)
+        self.register_buffer("constant", torch.ones(()), persistent=False)
+
+    def forward(self, x):
+        if self.training:
+            self.mean.lerp_(x.mean(), 0.1)
+        return super().forward(x - self.mean) * self.constant
+
+class Averaged(Plain):
+    mean = torch.zeros(())
+
+    def forward(self, x):
+        if self.training:
+            self.mean = 0.9 * self.mean + 0.1 * x.mean()
+        return super().forward(x - self.mean)
+
 class Counting(Plain):
     calls = longest = 0
 
     def forward(self, x):
         self.calls += 1
+        self.latest = x + self.training
         if len(x) > self.longest:
             self.longest, self.ones = len(x), torch.ones(len(x), 1)
         return super().forward(x) * self.ones[: len(x)]
@@ -245,6 +265,8 @@ def run(shared):
         ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
         ("tied", {}, "trained apart: first.weight with second.weight"),
         ("Ramped", {}, "result depends on steps, which training changes"),
+        ("Centred", {}, "result depends on mean, which"),
+        ("Averaged", {}, "result depends on mean, which"),
         ("Late", {}, "result depends on calls"),
         ("Tallied", {}, r"result depends on tally\['steps'\], which"),
         ("clamping", {}, "hooks of first.weight are not linear"),
