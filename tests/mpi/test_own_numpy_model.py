@@ -14,6 +14,7 @@ pytestmark = pytest.mark.mpi
 CODE = """
 import os
 import numpy as np
+from hpcdist.models import Softmax
 
 class Line:
     def __init__(self, inputs):
@@ -43,6 +44,13 @@ def broken():
 
 def number():
     return 3
+
+class Silent(Softmax):
+    def backward(self, weights, kept, delta, gradients, ready):
+        super().backward(weights, kept, delta, gradients, lambda name: name == "bias" or ready(name))
+
+def silent(sample_shape, classes):
+    return Silent(sample_shape, classes)
 
 def ragged():
     return [(np.zeros(1 + i % 2), 0.0) for i in range(50)]
@@ -84,3 +92,8 @@ def test_regression_matches_a_single_rank_and_resumes_only_if_the_code_is_named(
 def test_mistakes_in_the_file_are_reported_on_all_ranks(shared, own, setting, function, message):
     with pytest.raises(AgreedError, match=message):
         train(shared, **own | {setting: f"{shared}/own.py:{function}"})
+
+
+def test_a_gradient_that_is_written_but_not_reported_is_refused(shared, own):
+    with pytest.raises(Exception, match=r"gradient of bias, but has not called ready\('bias'\)"):
+        train(shared / "run", steps=2, model=f"{shared}/own.py:silent")

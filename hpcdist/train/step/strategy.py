@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -42,6 +43,22 @@ class StepBuffers(NamedTuple):
     gradient: np.ndarray
     need: NameCallback
     ready: NameCallback
+
+
+@contextmanager
+def requiring_ready(buffers: StepBuffers, layers: Mapping[str, LayerRange]) -> Iterator[StepBuffers]:
+    """Yield the buffers for a pass, and raise if it writes a gradient without calling `ready`. That would be lost."""
+    unreported = dict(layers)
+
+    def ready(name: str) -> None:
+        unreported.pop(name, None)
+        buffers.ready(name)
+
+    buffers.gradient.fill(0)
+    yield buffers._replace(ready=ready)
+    for name, layer in unreported.items():
+        if buffers.gradient[layer.start : layer.stop].any():
+            raise ValueError(f"backward has written the gradient of {name}, but has not called ready({name!r})")
 
 
 class DataParallel:
