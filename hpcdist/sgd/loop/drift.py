@@ -9,6 +9,8 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from hpcdist.checkpoint.finite import memory_of
+from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.checkpoint.shards import PIPELINES
 from hpcdist.checkpoint.state_dicts import OUTLINE
 from hpcdist.sgd.loop.notes import diagnostic
@@ -61,8 +63,9 @@ class Comparison(NamedTuple):
 def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison: Comparison) -> Drift:
     """Name the parts whose weights differ, unless they are a pipeline's stages.
 
-    A plain array could also be a rank's own sum or hidden state. It counts as the model if no module or optimizer has
-    that, and if its name says so, it has differed from the start, or all other arrays differ too.
+    A plain array could also be a rank's own sum or hidden state. It counts as the model if a PyTorch optimizer trains
+    it. Without a module or a `DistributedOptimizer`, it also does if its name says so, it has differed from the start,
+    or all other arrays differ too.
     """
     arrays, differing, at_start, constant, unlike = comparison
     if not differing - {OUTLINE}:
@@ -83,6 +86,9 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     if not models:
         is_all = len(drifted) == len(owners)
         models = {owners[path] for path in drifted if is_all or path in at_start or MODEL.search(path)}
+    groups = (group for part in parts.values() for group in getattr(part.given, "param_groups", ()))
+    trained = {memory_of(parameter) for group in groups for parameter in group["params"]}
+    models |= {owners[path] for path in drifted if is_tensor(arrays[path]) and memory_of(arrays[path]) in trained}
     examples = {owners[path]: path for path in reversed(drifted)}
     listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
     cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE

@@ -41,6 +41,22 @@ def test_parameters_that_were_not_broadcast_are_refused(shared, caplog, dtype):
     assert "refused: the ranks have drifted apart in model (such as model/weight)" in warning
 
 
+def test_a_trained_parameter_beside_the_module_is_refused_and_a_sum_is_not(shared):
+    torch.manual_seed(0)
+    model, scale, total = nn.Linear(2, 2), nn.Parameter(torch.zeros(1)), torch.zeros(1)
+    optimizer = torch.optim.SGD([*model.parameters(), scale], 0.1)
+
+    def train(folder, changed):
+        run = hpcdist.Run(folder, save_every=1, model=model, scale=scale, total=total, optimizer=optimizer)
+        for _ in run.enumerate(range(3)):
+            changed.data += 1 + COMM.rank
+
+    train(shared / "sum", total)
+    total.zero_()
+    with pytest.raises(hpcdist.ArgumentError, match="drifted apart in scale"):
+        train(shared / "parameter", scale)
+
+
 def test_buffers_stages_and_local_optimizers_may_differ(shared, caplog):
     torch.manual_seed(COMM.rank)
     norm, stage = nn.BatchNorm1d(2), nn.Linear(2 + COMM.rank, 2)  # the biases of the stages have one shape
