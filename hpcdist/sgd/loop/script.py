@@ -119,14 +119,16 @@ class Script:
         for setting, first in replaced.items():
             owner = "schedule" if setting in lengths else "restored state"
             text = f"the script sets {setting} to {self._settings[setting]}, but the {owner} keeps its stored {first}"
-            if self._follows_ranks(resume, setting, first):
+            if self._follows_ranks(resume, setting, first, may_be_count=False):
                 self._notes.warn(text)
+            elif self._follows_ranks(resume, setting, first):
+                problems[f"{text}, which counts steps of the earlier global batch; keep that batch"] = "schedule"
             else:
                 problems[f"{text}; to change it, assign it inside the inner loop"] = "schedule"
         return problems
 
-    def _follows_ranks(self, resume: Resume, setting: str, first: str) -> bool:
-        """Return whether a setting differs from the `first` one only by a usual rule for the new number of ranks."""
+    def _follows_ranks(self, resume: Resume, setting: str, first: str, may_be_count: bool = True) -> bool:
+        """Return whether a rate, or a count of steps, differs from the `first` one only by a rule for the new ranks."""
         now = self._settings[setting]
         if not resume.is_resized or NUMBER.split(first) != NUMBER.split(now):
             return False
@@ -134,7 +136,8 @@ class Script:
         powers = () if setting in schedule_lengths(self._contents.parts) else RATE_POWERS
         pairs = zip(map(float, NUMBER.findall(first)), map(float, NUMBER.findall(now)), strict=True)
         return all(
-            _is_divided(old, new, growth) or any(math.isclose(old * growth**power, new) for power in powers)
+            (may_be_count and _is_divided(old, new, growth))
+            or any(math.isclose(old * growth**power, new) for power in powers)
             for old, new in pairs
             if old != new
         )

@@ -31,7 +31,7 @@ ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike N
 
 
 class StepState(Part):
-    """The gradients that no optimizer has applied yet, the training modes, `requires_grad` and DDP's buckets.
+    """The gradients that no optimizer has applied yet, the layers' modes and floats, `requires_grad`, DDP's buckets.
 
     Args:
         parts: The run's other parts.
@@ -72,6 +72,7 @@ class StepState(Part):
         }
         self._stored_settings: dict[str, list[float]] = {}
         self._scripts_flags: dict[str, bool] = {}  # `requires_grad` when the loop began
+        self._scripts_numbers: dict[str, float] | None = None  # the layers' attributes at that time
         self.unfrozen: list[str] = []
         self.reads_ahead = False
         self.updates = 0
@@ -93,7 +94,7 @@ class StepState(Part):
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Follow the steps of all optimizers within the block."""
-        self._scripts_flags = self._scripts_flags or self._flags()
+        self._note_scripts_values()
         with register_optimizer_step_post_hook(self._after_step):
             try:
                 yield
@@ -152,6 +153,28 @@ class StepState(Part):
         }
         return layers | {f"{name} as given": part.given for name, part in self._modules.items()}
 
+    def _numbers(self) -> Iterator[tuple[str, torch.nn.Module, str, float]]:
+        """Yield the path, the layer, the name and the value of each public attribute that is a number."""
+        for part_name, part in self._modules.items():
+            for path, layer in part.plain.named_modules(None, part_name):
+                for name, value in vars(layer).items():
+                    if isinstance(value, int | float) and type(value) is not bool and not name.startswith("_"):
+                        yield f"{path}.{name}", layer, name, value
+
+    def _note_scripts_values(self) -> None:
+        self._scripts_flags = self._scripts_flags or self._flags()
+        if self._scripts_numbers is None:
+            self._scripts_numbers = {path: value for path, _, _, value in self._numbers()}
+
+    def _changed_floats(self) -> dict[str, float]:
+        """Return the floats that the loop has changed, such as dropout rates. An integer may describe a lost cache."""
+        changed = {}
+        for path, _, _, value in self._numbers():
+            first = (self._scripts_numbers or {}).get(path, value)
+            if value != first and {type(value), type(first)} != {int}:
+                changed[path] = value if isinstance(value, int) else float(value)
+        return changed
+
     # --- saving and restoring ---
 
     def state(self) -> Any:
@@ -185,6 +208,7 @@ class StepState(Part):
             "requires grad": {
                 name: flag for name, flag in self._flags().items() if flag != self._scripts_flags.get(name, flag)
             },
+            **({"floats": floats} if (floats := self._changed_floats()) else {}),
             "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
             "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
         }
@@ -211,8 +235,13 @@ class StepState(Part):
         existing = {parameter: parameter.grad for parameter in parameters.values()}
         for ddp, buckets in zip(self._wrappers, state["buckets"], strict=False):
             self._restore_buckets(ddp, buckets, views)
+        self._note_scripts_values()
         if "requires grad" in state:
             self._restore_flags(state["requires grad"])
+        floats = state.get("floats", {})
+        for path, layer, name, _ in [*self._numbers()]:
+            if path in floats:
+                vars(layer)[name] = floats[path]
         for ddp, broadcasts in zip(self._wrappers, state["broadcasts buffers"], strict=False):
             ddp.require_forward_param_sync = broadcasts
             if ddp.find_unused_parameters and not broadcasts:
@@ -237,7 +266,6 @@ class StepState(Part):
 
     def _restore_flags(self, changed: Mapping[str, bool]) -> None:
         """Repeat the loop's changes to `requires_grad`. The other parameters follow the script, which may be edited."""
-        self._scripts_flags = self._scripts_flags or self._flags()
         for name, parameter in self._parameters().items():
             flag = changed.get(name, self._scripts_flags.get(name, parameter.requires_grad))
             if flag != parameter.requires_grad:

@@ -103,10 +103,14 @@ def test_a_finished_run_is_not_the_result_of_another_loader(shared, edit):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_on_more_ranks_a_schedule_may_only_have_fewer_steps(shared):
+def test_on_more_ranks_a_schedule_of_fewer_steps_has_finished_but_cannot_continue(shared):
     if COMM.rank == 0:
         finished(fit, shared, schedule=("CosineAnnealingLR", 12), comm=MPI.COMM_SELF)
     COMM.Barrier()
     with pytest.raises(ArgumentError, match="T_max of scheduler to 24"):
         finished(fit, shared, schedule=("CosineAnnealingLR", 24), epochs=4)
-    finished(fit, shared, schedule=("CosineAnnealingLR", 12 // COMM.size), epochs=4)
+    shorter = "CosineAnnealingLR", 12 // COMM.size
+    finished(fit, shared, schedule=shorter)
+    with pytest.raises(ArgumentError, match="stored 12, which counts steps of the earlier global batch"):
+        finished(fit, shared, schedule=shorter, epochs=4)
+    finished(fit, shared, schedule=shorter, epochs=4, harmless=["schedule"])

@@ -277,6 +277,26 @@ def test_a_resume_keeps_what_the_loop_has_frozen_or_unfrozen(shared_folder, opti
     assert_exact(lambda folder, tick: unfreezing(folder, tick, **options), shared_folder, COMM, (4, 7, 8, 10))
 
 
+def test_a_resume_keeps_the_floats_that_the_loop_has_given_its_layers(shared_folder):
+    def train(folder, tick):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Dropout(0.8), nn.LeakyReLU(0.5), nn.Linear(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = hpcdist.Run(folder, model=model, optimizer=optimizer, may_differ=["model"])
+        for epoch in run.epochs(4):
+            model[1].negative_slope *= 0.9
+            if epoch == 1:
+                model[0].p = 0
+            for i, _ in run.enumerate(range(3)):
+                optimizer.zero_grad()
+                model(torch.tensor([-1.0, i])).square().backward()
+                optimizer.step()
+                tick(run)
+        return [each.tolist() for each in model.parameters()]
+
+    assert_exact(train, shared_folder, COMM, (2, 6, 7, 10))
+
+
 def test_an_edited_script_may_unfreeze_a_layer(shared_folder):
     frozen = finished(unfreezing, shared_folder, epochs=1, changes=())
     assert finished(unfreezing, shared_folder, epochs=2, changes=(), is_frozen=False)[0] != frozen[0]
