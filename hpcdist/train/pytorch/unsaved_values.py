@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+KINDS = int, float, Tensor
 LATE_STEP = 10**6  # after any warm-up
 
 Values = Mapping[str, Any]  # numbers and tensors, by their path in the module
@@ -72,13 +73,13 @@ def _places(module: nn.Module) -> Iterator[tuple[str, Any, Any]]:
                 yield prefix + name, part._buffers, name
         for name in sorted(_changed_by_forward(part.__class__)):
             value = inspect.getattr_static(part, name, None)
-            if type(value) in (int, float, Tensor):
+            if type(value) in KINDS:
                 vars(part)[name] = value  # it may be the class's default
                 yield prefix + name, vars(part), name
             elif isinstance(value, dict | list):
                 items = value.items() if isinstance(value, dict) else enumerate(value)
-                numbers = (key for key, item in items if type(item) in (int, float))
-                yield from ((f"{prefix}{name}[{key!r}]", value, key) for key in numbers)
+                keys = (key for key, item in items if type(item) in KINDS)
+                yield from ((f"{prefix}{name}[{key!r}]", value, key) for key in keys)
 
 
 @cache

@@ -131,6 +131,16 @@ class Averaged(Plain):
             self.mean = 0.9 * self.mean + 0.1 * x.mean()
         return super().forward(x - self.mean)
 
+class Filed(Plain):
+    def __init__(self):
+        super().__init__()
+        self.stats = {"mean": torch.zeros(())}
+
+    def forward(self, x):
+        if self.training:
+            self.stats["mean"] = 0.9 * self.stats["mean"] + 0.1 * x.mean()
+        return super().forward(x - self.stats["mean"])
+
 class Counting(Plain):
     calls = longest = 0
 
@@ -267,6 +277,7 @@ def run(shared):
         ("Ramped", {}, "result depends on steps, which training changes"),
         ("Centred", {}, "result depends on mean, which"),
         ("Averaged", {}, "result depends on mean, which"),
+        ("Filed", {}, r"result depends on stats\['mean'\], which"),
         ("Late", {}, "result depends on calls"),
         ("Tallied", {}, r"result depends on tally\['steps'\], which"),
         ("clamping", {}, "hooks of first.weight are not linear"),
