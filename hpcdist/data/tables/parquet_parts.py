@@ -117,7 +117,7 @@ def _differences_from_summary(folder: Path, names: Sequence[str]) -> Iterator[st
     with suppress(ArrowException):  # a damaged part is reported when it is read
         summary = metadata("_metadata")
         paths = (summary.row_group(number).column(0).file_path for number in range(summary.num_row_groups))
-        listed = {os.path.normpath(path) for path in paths if path}
+        listed = {os.path.normpath(path) for path in paths if path and not os.path.isabs(path)}
         for gone in sorted(listed - {*names}):
             yield f"its file _metadata lists {gone}, which is missing; restore it, or delete _metadata to use the rest"
         for name in names if listed else ():
