@@ -13,7 +13,7 @@ import inspect
 import linecache
 import re
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -531,13 +531,24 @@ def _is_assigned(code: CodeType, name: str) -> bool:
 
 @cache
 def drawn_with_next(file: str) -> set[str]:
-    """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`."""
+    """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`.
+
+    One that is built from `run.step` is left out, because the script positions it.
+    """
     names: set[str] = set()
+    positioned: set[str] = set()
     for node in ast.walk(tree_of(file)):
         match node:
             case ast.Call(ast.Name("next"), [iterator, *_]) | ast.Attribute(iterator, "__next__" | "send"):
                 names.update(_place(iterator)[-1:])
-    return names
+            case ast.Assign(targets, value) if _reads_position(value, positioned):
+                positioned.update(name for each in targets for name in _place(each)[-1:])
+    return names - positioned
+
+
+def _reads_position(value: ast.expr, positioned: Collection[str]) -> bool:
+    places = map(_place, ast.walk(value))
+    return any(place[-1] == "step" if place[1:] else place[0] in positioned for place in places if place)
 
 
 def is_own_file(file: str) -> bool:

@@ -125,5 +125,6 @@ def remedy(places: Mapping[VariableKey, str], unbound: Collection[str], unsaveab
             lines.setdefault(place, []).append(f'{key.name} = {run}.restored("{key.name}", {initial})')
     advice = [f"Paste this directly above {place}:\n    {'; '.join(each)}\n" for place, each in lines.items()]
     if missing:
-        advice.append(f"A checkpoint cannot hold {', '.join(missing)}; keep plain values in run.values instead.\n")
+        instead = "keep plain values in run.values instead, or compute them from run.step"
+        advice.append(f"A checkpoint cannot hold {', '.join(missing)}; {instead}.\n")
     return "".join(advice)

@@ -160,7 +160,7 @@ class Losses:
         new = [name for name in names if name not in variables.named and all(key.name != name for key in self._asked)]
         blockers = sorted({key.name for key in unasked} - {key.name for key in self._blocking})
         if blockers:
-            self._warn(new or blockers, unasked)
+            self._warn(new or blockers, unasked, variables.unsaveable(unasked.keys() & changes.blocking))
         elif new := [name for name in new if all(key.name != name for key in unasked)]:
             self._warn(new, {})
         variables.named += [name for name in names if name not in variables.named]
@@ -207,10 +207,10 @@ class Losses:
         loss = f"differed between the ranks, and all would decide or train with that of rank 0; resume on {ranks} ranks"
         return {f"{label} {loss}": name for name, label in labels.items()}
 
-    def _warn(self, names: list[str], blocking: dict[VariableKey, str]) -> None:
+    def _warn(self, names: list[str], blocking: dict[VariableKey, str], unsaveable: Iterable[VariableKey] = ()) -> None:
         blockers = [*dict.fromkeys(key.name for key in blocking)]
         verdict = f"A resume will be refused, because {', '.join(blockers)} {CONSEQUENCE}. "
-        verdict += remedy(blocking, self._unbound)
+        verdict += remedy(blocking, self._unbound, unsaveable)
         purpose = RESET.format(", ".join(blockers)) if blocking else "let them start anew without this warning"
         self._notes.warn(
             f"the loop changes variables that are not saved, so a resume resets them: {', '.join(names)}. "

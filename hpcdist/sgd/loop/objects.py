@@ -154,7 +154,8 @@ def position_of(iterator: Iterator[Any], depth: int) -> str:
     held = gc.get_referents(iterator) if depth else []
     if isinstance(iterator, zip | map):  # these keep their sources in a tuple
         held = [item for each in held if type(each) is tuple for item in each]
-    return repr([length_hint(iterator), *(position_of(each, depth - 1) for each in held if is_builtin_iterator(each))])
+    sources = [position_of(each, depth - 1) for each in held if is_builtin_iterator(each)]
+    return repr([length_hint(iterator), *sources, *(each for each in held if isinstance(each, Number))])
 
 
 def is_among(value: Any, ids: set[int]) -> bool:

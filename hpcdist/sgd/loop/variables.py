@@ -346,6 +346,11 @@ class Variables:
         pair: tuple[Any, Any] = (stored or {}).get("value"), self._state(key).get("value")
         return all(isinstance(each, Number | np.ndarray) for each in pair) and np.array_equal(*pair)
 
+    @diagnostic("the variables", list)
+    def unsaveable(self, keys: Iterable[VariableKey]) -> list[VariableKey]:
+        """Return those of this rank's variables that a checkpoint cannot hold, such as iterators."""
+        return [key for key in keys if not self._state(key)]
+
     def _state(self, key: VariableKey) -> dict[str, Any]:
         frames = (frame for frame in callers() if frame.f_code.co_name == key.function)
         with suppress(StopIteration, AttributeError):

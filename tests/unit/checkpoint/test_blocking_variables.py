@@ -174,6 +174,7 @@ rates.rate = 1.0
         ("from itertools import *; rates = cycle(np.linspace(1, 2, 9).tolist())", "rate = next(rates)", "rates"),
         ("from itertools import *; rates = islice(count(1), 1, None)", "rate = next(rates)", "rates"),
         ("from itertools import *; rates = chain([0.1, 0.2], repeat(0.3))", "rate = next(rates)", "rates"),
+        ("from itertools import *; rates = accumulate(repeat(0.9))", "rate = next(rates)", "rates"),
         ("rates = map(float, range(9))", "rate = next(rates)", "rates"),
         ("rates = enumerate(zip(range(9), range(9)))", "rate = next(rates)[0]", "rates"),
         (f"{CLOSURE}all_of = {{'rate': rates}}; del rates", "rate = all_of['rate']()", "all_of"),
@@ -183,3 +184,11 @@ rates.rate = 1.0
 def test_state_outside_of_a_dict_blocks_if_it_reaches_the_weights(tmp_path, above, each, name, reaches_weights):
     use = "w -= rate" if reaches_weights else "print(rate)"
     assert blocking(tmp_path, f"{each}; {use}", above=above) == ({name} if reaches_weights else set())
+
+
+@pytest.mark.parametrize(
+    "above", ["rates = islice(cycle([1, 2]), run.step, None)", "first = run.step; rates = count(first)"]
+)
+def test_an_iterator_that_starts_at_the_runs_step_does_not_block(tmp_path, above):
+    above = f"from itertools import *\nclass run: step = 0\n{above}"
+    assert not blocking(tmp_path, "w -= next(rates)", above=above)
