@@ -95,13 +95,18 @@ def test_two_digit_years_stay_after_2000(release):
     write_dates("short.csv", "", range(25, 35))
     write_dates("long.csv", 20, range(25, 35))
     assert scores("--data short.csv") == scores("--data long.csv")
+    assert "may be after 2029" in hpcdist("data import short.csv -o short.h5", code=1)
+    write_dates("short.csv", "", range(30, 40))
     hpcdist("data import short.csv -o short.h5")
     assert "as before 2000" in hpcdist("evaluate run --data short.h5", code=1)
 
 
-def test_two_digit_years_of_a_later_run_stay_before_2000():
+def test_two_digit_years_of_a_later_run_stay_before_2000(monkeypatch):
     write_dates("t.csv", "", [*range(35)] * 2)
-    train_as("0.5.0", "t.csv")
+    with monkeypatch.context() as patch:
+        patch.setattr("hpcdist.data.tables.dates.Dates.may_be_later", False)
+        expected = train_as("0.5.0", "t.csv")
+    assert_keeps_meaning(expected, "t.csv")
     write_dates("short.csv", "", range(30, 35))
     write_dates("long.csv", 19, range(30, 35))
     assert scores("--data short.csv") == scores("--data long.csv")
