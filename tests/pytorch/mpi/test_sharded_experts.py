@@ -121,7 +121,7 @@ def train_without_run(way, dtype=torch.float32):
             model[-1].bias.data += 0.01 * RANK
         scaler.step(optimizer)
         scaler.update()
-    return model[-1].bias.tolist()
+    return [each.tolist() for each in model[-1].parameters()]  # in bfloat16, the few biases may round alike
 
 
 @pytest.mark.mpi(min_size=2)
