@@ -1,4 +1,4 @@
-"""Keep a state out of checkpoints once some of its entries have followed the training and others have not."""
+"""Keep a state out of checkpoints if it has diverged, or if only some of its entries have followed the training."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from numpy.typing import NDArray
+
+from hpcdist.checkpoint.finite import refuse_diverged
 
 _OUTDATED: weakref.WeakValueDictionary[int, NDArray] = weakref.WeakValueDictionary()
 
@@ -19,8 +21,9 @@ def set_outdated(entry: NDArray, is_outdated: bool) -> None:
         _OUTDATED.pop(id(entry), None)
 
 
-def refuse_outdated(arrays: Mapping[str, Any]) -> None:
-    """Raise `ValueError` if one of `arrays` is the entry of an outdated state."""
+def refuse_unfit(arrays: Mapping[str, Any]) -> None:
+    """Raise `DivergedError` if `arrays` violate `require_finite`, and `ValueError` if they are an outdated state."""
+    refuse_diverged(arrays)
     if _OUTDATED and any(id(array) in _OUTDATED for array in arrays.values()):
         raise ValueError(
             "this result of state_dict() has the present weights, but the codec's state of an earlier step; call "
