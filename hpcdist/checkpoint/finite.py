@@ -1,6 +1,6 @@
-"""Keep the state of a diverged run out of checkpoints.
+"""Keep a state out of checkpoints if it has diverged, or if only some of its entries have followed the training.
 
-Arrays are recognized by their memory, so the check holds however a program names, nests, slices or shards them.
+Arrays are recognized by their memory, so `require_finite` holds however a program names, nests, slices or shards them.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from hpcdist.checkpoint.masks import is_masked
 from hpcdist.checkpoint.nested import is_tensor
@@ -29,6 +30,7 @@ class _Region(NamedTuple):
 
 # Each region maps to the array that owns its memory, and disappears with it.
 _REGIONS: weakref.WeakValueDictionary[_Region, Any] = weakref.WeakValueDictionary()
+_OUTDATED: weakref.WeakValueDictionary[int, NDArray] = weakref.WeakValueDictionary()
 
 
 def require_finite(*arrays: Any) -> None:
@@ -78,8 +80,25 @@ def has_nan(array: Any) -> bool:
     return _any("isnan", array)
 
 
-def refuse_diverged(arrays: Mapping[str, Any]) -> None:
-    """Raise `DivergedError` if one of `arrays` violates `require_finite`."""
+def set_outdated(entry: NDArray, is_outdated: bool) -> None:
+    """Record whether the result of `state_dict` that contains `entry` has an earlier step's state of the codec."""
+    if is_outdated:
+        _OUTDATED[id(entry)] = entry
+    else:
+        _OUTDATED.pop(id(entry), None)
+
+
+def refuse_unfit(arrays: Mapping[str, Any]) -> None:
+    """Raise `DivergedError` if `arrays` violate `require_finite`, and `ValueError` if they are an outdated state."""
+    _refuse_diverged(arrays)
+    if _OUTDATED and any(id(array) in _OUTDATED for array in arrays.values()):
+        raise ValueError(
+            "this result of state_dict() has the present weights, but the codec's state of an earlier step; call "
+            "state_dict() anew for each save"
+        )
+
+
+def _refuse_diverged(arrays: Mapping[str, Any]) -> None:
     regions = list(_REGIONS)
     if not regions:
         return
