@@ -28,7 +28,7 @@ from hpcdist.sweep.shapes import Shape, as_options, run_on, shapes_of
 from hpcdist.sweep.shared_folder import job_label
 from hpcdist.transport.mpi import transport_of
 from hpcdist.util import atomic_files
-from hpcdist.util.earlier_files import copy_into, numbered_folders
+from hpcdist.util.atomic_files import copy_into, numbered_folders
 from hpcdist.util.shutdown import UNFINISHED
 from hpcdist.util.stop_request import StopRequest
 from hpcdist.util.storage import exists, matching, patiently

@@ -1,17 +1,22 @@
-"""Atomic, durable file writes: write a temporary file, fsync it, then rename it over the destination."""
+"""Replace files without a loss: write a temporary file, fsync it, then rename it over the destination.
+
+Files that a new run or study would replace are kept in numbered folders.
+"""
 
 from __future__ import annotations
 
 import io
 import os
 import re
+import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from hpcdist.util.storage import make_folder, matching, retried
+from hpcdist.util.storage import exists, make_folder, matching, retried
 
+PREVIOUS = "previous-"  # the prefix of the numbered folders
 DIGITS = 12  # random hex digits in the name of a temporary file
 _FORMULA = re.compile(r"\s*[=+@-]|[\t\r]")  # the start of a cell that a spreadsheet evaluates
 _LEFT_BEHIND: dict[Path, Path] = {}  # by destination, the temporary file that an outage kept from being removed
@@ -71,6 +76,23 @@ def new_draft(path: Path) -> Path:
 def drafts_of(path: Path) -> list[Path]:
     """Return the temporary files left behind by processes that were killed while replacing `path`."""
     return matching(path.parent, f".{path.stem}.{'[0-9a-f]' * DIGITS}{path.suffix}")
+
+
+def numbered_folders(parent: Path) -> list[Path]:
+    """Return the numbered folders in `parent`, up to and including the first one that does not exist."""
+    folders = [parent / f"{PREVIOUS}1"]
+    while exists(folders[-1]):
+        folders.append(parent / f"{PREVIOUS}{len(folders) + 1}")
+    return folders
+
+
+def copy_into(folder: Path, files: Iterable[Path]) -> None:
+    """Copy `files` durably into `folder`, which is created if necessary."""
+    folder.mkdir(exist_ok=True)
+    for path in files:
+        shutil.copy2(path, folder)
+        fsync(folder / path.name)
+    fsync(folder)
 
 
 @retried

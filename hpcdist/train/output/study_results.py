@@ -25,7 +25,7 @@ from hpcdist.sweep.record import (
 from hpcdist.sweep.timing import LEAST_SAMPLES
 from hpcdist.train.output.results import LOG
 from hpcdist.util import atomic_files, typed_json
-from hpcdist.util.earlier_files import numbered_folders
+from hpcdist.util.atomic_files import numbered_folders
 from hpcdist.util.sampling import Spread, digits
 from hpcdist.util.sizes import plural
 from hpcdist.util.storage import exists

@@ -19,8 +19,7 @@ from hpcdist.train.output.record import RECORD, RESULT
 from hpcdist.train.output.results import DECISIONS, FIGURE, LOG, SETTINGS, STOPPED, SUMMARY
 from hpcdist.train.resuming.situation import LaunchSituation, Start, StoredRun
 from hpcdist.train.settings.config import BEST, CHECKPOINTS, TENSORBOARD
-from hpcdist.util.atomic_files import fsync
-from hpcdist.util.earlier_files import copy_into, numbered_folders
+from hpcdist.util.atomic_files import copy_into, fsync, numbered_folders
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import exists, is_file, matching, patiently, resolved
 

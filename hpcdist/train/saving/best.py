@@ -19,7 +19,7 @@ from hpcdist.mpi.world import topology_of
 from hpcdist.train.method import CheckpointState, RunState
 from hpcdist.train.output.log import Scores
 from hpcdist.train.settings.config import AUTO, BEST
-from hpcdist.util.earlier_files import numbered_folders
+from hpcdist.util.atomic_files import numbered_folders
 from hpcdist.util.paths import GivenPath
 from hpcdist.util.storage import make_folder, patiently
 from hpcdist.util.user_code import names_code
