@@ -192,6 +192,8 @@ class _Gap(Tensor):
         name = getattr(func, "__name__", "") if args and type(args[0]) is cls else ""
         if name == "is_contiguous" and (frame := _callers("save_file").get("safetensors")):  # it does not pickle
             args[0]._hpcdist_tag.note(frame.f_locals.get("filename"))
+        if name == "size":
+            _refuse_distributed_checkpoint()
         return _with_attributes(result, cls, args[0]) if name in COPYING and type(result) is Tensor else result
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
@@ -199,6 +201,15 @@ class _Gap(Tensor):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return _with_attributes(self, Tensor, self).__reduce_ex__(protocol)
+
+
+def _refuse_distributed_checkpoint() -> None:
+    """Raise within a save of `torch.distributed.checkpoint`, which takes plain tensors for replicas and writes one."""
+    frames = (_callers(function).get("torch") for function in ("save", "async_save"))
+    if any(frame and frame.f_globals["__name__"].startswith("torch.distributed.checkpoint") for frame in frames):
+        raise ArgumentError(
+            f"torch.distributed.checkpoint would write the experts of other ranks as empty tensors. {HOW_TO_SAVE}"
+        )
 
 
 def _with_attributes(tensor: Tensor, kind: type[Tensor], source: Tensor) -> Tensor:

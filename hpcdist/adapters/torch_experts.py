@@ -50,9 +50,9 @@ class ShardedExperts(nn.Module):
       refuses within 64 calls after the ranks have scaled DDP's gradients by different factors.
     - Call `exclude_from_ddp` on all ranks after the last change to the model.
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
-      and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` is
-      refused. A `torch.save` or safetensors' `save_file` on only some ranks, or of several ranks to one file, fails one
-      of the next 64 calls, or else the job at its exit.
+      and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` and
+      `torch.distributed.checkpoint` are refused. A `torch.save` or safetensors' `save_file` on only some ranks, or of
+      several ranks to one file, fails one of the next 64 calls, or else the job at its exit.
     - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
       ranks.
 
@@ -133,11 +133,19 @@ class ShardedExperts(nn.Module):
         """Report changes to the model that would make training wrong. Collective in the first pass."""
         ddp = getattr(nn.parallel.DistributedDataParallel, "_active_ddp_module", None)
         checked = [torch.is_grad_enabled(), *map(id, (ddp, *parameters))]
-        if self._comm.size == 1 or checked == self._checked:
+        if checked == self._checked:
             return
-        remedy = "call exclude_from_ddp on the module that DDP wraps, after the last change to the model"
         own = set(parameters)
         names = {name for name, each in ddp.module.named_parameters() if each in own} if ddp else set()
+        if ddp and names & ddp.parameters_to_ignore and (size := ddp.process_group.size()) != self._comm.size:
+            raise ArgumentError(
+                f"the experts are sharded over {self._comm.size} ranks, but DDP has {size}, so their replicas would "
+                "train apart; give ShardedExperts a communicator of DDP's ranks"
+            )
+        if self._comm.size == 1:
+            self._checked = checked
+            return
+        remedy = "call exclude_from_ddp on the module that DDP wraps, after the last change to the model"
         if ddp and (mixed := names.difference(ddp.parameters_to_ignore)):
             raise ArgumentError(f"DDP mixes {min(mixed)} with the other ranks' experts; {remedy}")
         if torch.is_grad_enabled() and not all(hasattr(each, WHOLE_SHAPE) for each in parameters):

@@ -8,6 +8,7 @@ from types import FunctionType
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from click.testing import CliRunner
 from mpi4py import MPI
 from safetensors.torch import load_file, save_file
@@ -219,6 +220,20 @@ def test_save_pretrained_is_refused_if_it_would_write_empty_experts(package, is_
     is_right = package == "peft" and not is_trained
     with nullcontext() if is_right else pytest.raises(hpcdist.ArgumentError, match="as an empty tensor"):
         save(mixture(COMM).requires_grad_(is_trained))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_pytorchs_distributed_checkpoint_is_refused(shared_folder):
+    with pytest.raises(dcp.CheckpointException, match="would write the experts of other ranks as empty tensors"):
+        dcp.save({"model": mixture(COMM)}, checkpoint_id=shared_folder)
+    assert not (shared_folder / ".metadata").exists()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_experts_on_a_part_of_ddps_ranks_are_refused():
+    part = COMM.Split(RANK % 2)
+    with pytest.raises(hpcdist.ArgumentError, match=f"over {part.size} ranks, but DDP has {SIZE}"):
+        loss_of(DistributedDataParallel(exclude_from_ddp(mixture(part))), 0)
 
 
 def test_experts_that_cannot_be_sharded_are_refused():
