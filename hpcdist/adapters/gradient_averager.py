@@ -128,6 +128,21 @@ class GradientAverager:
         if (node := torch._C._current_autograd_node()) is not None:  # a nested pass, as in reentrant checkpointing
             node.register_hook(self._call_after_backward)
             return
+        self._end_pass()
+
+    def take_added_gradients(self) -> None:
+        """Treat what a pipeline has added to each `.grad` as the result of a backward pass."""
+        if self._round or not self.buffers.parameters:  # an addition would have ended the round
+            return
+        self._known.clear()  # these are no changes by the program
+        self._is_busy = self._has_local = True
+        self.is_averaged = False
+        if not self.accumulating:
+            self._announce_round()
+            self._open()
+            self._end_pass()
+
+    def _end_pass(self) -> None:
         self._close()
         if self._blocking or (self._round and self._round.has_kept_gradients()):
             self._read()

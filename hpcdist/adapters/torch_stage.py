@@ -6,6 +6,7 @@ import gc
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -152,6 +153,12 @@ class TorchStage:
         for parameter, gradient in self._gradients.pop(number):
             if gradient is not None:
                 _add_gradient(parameter, gradient)
+
+    def finish_gradients(self) -> None:
+        """Let each `Distributed` of the module start its all-reduce, as it does after `backward()`."""
+        holders = (vars(each).get("_hpcdist_references", ()) for each in self.module.modules())
+        for distributed in dict.fromkeys(chain.from_iterable(holders)):
+            distributed._averager.take_added_gradients()
 
     def forget(self, number: int) -> None:
         """Drop the autograd graph of micro-batch `number`, which will have no backward pass."""

@@ -1,12 +1,17 @@
 """A pipeline of `TorchStage` objects gives the gradients of the whole model."""
 
+import copy
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
+from mpi4py import MPI
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch_models import COMM, RANK, SIZE
 
+from hpcdist.adapters.torch import Distributed
 from hpcdist.adapters.torch_stage import TorchStage, main_output
 from hpcdist.errors import ArgumentError
 from hpcdist.parallel.pipeline.run import Pipeline
@@ -160,3 +165,33 @@ def test_a_stage_refuses_what_waits_for_autograd_to_write_its_gradients():
     layer.bias.register_post_accumulate_grad_hook(print)
     with pytest.raises(ArgumentError, match="hook of bias"):
         TorchStage(layer)
+
+
+@pytest.mark.parametrize("way", ["plain", "two calls", "accumulating", "idle rank", "rank 0 reads"])
+def test_replicas_of_a_stage_clip_the_averaged_gradient(way):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    expected = copy.deepcopy(model)
+    optimizer, reference = (torch.optim.SGD(each.parameters(), 0.1) for each in (model, expected))
+    distributed = Distributed(COMM, model, optimizer)
+    stages = {number: TorchStage(layer) for number, layer in enumerate(model)}
+    pipeline = Pipeline(MPI.COMM_SELF, make("interleaved", 1, 2), stages)
+    calls = 2 if way in ("two calls", "accumulating") else 1
+    busy = max(1, SIZE - 1) if way == "idle rank" else SIZE
+    for x in torch.randn(3, busy, calls, 2, 5, 4):
+        optimizer.zero_grad()
+        if busy > RANK:
+            for call, batches in enumerate(x[RANK].numpy()):
+                with distributed.accumulating() if way == "accumulating" and call == 0 else nullcontext():
+                    pipeline(batches.__getitem__, lambda _, y: (0.0, 2 * y))
+            if way == "rank 0 reads":
+                COMM.bcast(model[0].bias.grad.sum() if RANK == 0 else None)
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        reference.zero_grad()
+        (expected(x).square().sum() / SIZE).backward()
+        nn.utils.clip_grad_norm_(expected.parameters(), 1.0)
+        reference.step()
+    pipeline.close()
+    distributed.close()
+    torch.testing.assert_close(model.state_dict(), expected.state_dict())
