@@ -138,7 +138,8 @@ extern "C" __global__ void unpack_signs(float* __restrict__ values, const Word* 
 extern "C" __global__ void pack_votes(Word* __restrict__ words, const float* __restrict__ values, Packing packing) {
     const int most = static_cast<int>(packing.base / 2) - 1;
     pack(words, packing, [=](Index i) {
-        return most + (is_finite(values[i]) ? clamp(__float2int_rn(values[i]), -most, most) : most + 1);
+        const int whole = is_finite(values[i]) ? __float2int_rn(values[i]) : most + 1;
+        return most + (-most <= whole && whole <= most ? whole : most + 1);
     });
 }
 

@@ -66,7 +66,7 @@ class Digits:
         self._unpack("signs", self._address(means), block)
 
     def encode_votes(self) -> None:
-        """Write the values as rounded and clamped integers."""
+        """Write the values as rounded integers."""
         self._pack("votes")
 
     def decode_votes(self) -> None:

@@ -11,10 +11,10 @@ from hpcdist.kernels.float_mode import in_default_mode
 
 
 class Votes(Codec):
-    """A codec for small integers, such as signSGD's vote counts. Values are rounded; infinities become NaN.
+    """A codec for small integers, such as signSGD's vote counts. Values are rounded; larger ones become NaN.
 
     Args:
-        most: Largest magnitude to represent, such as the number of voting ranks.
+        most: Largest magnitude of any partial sum, such as the number of voting ranks.
     """
 
     def __init__(self, most: int) -> None:
@@ -29,16 +29,16 @@ class Votes(Codec):
 
     @in_default_mode
     def encode(self, values: Floats, message: Message) -> None:
-        """Round `values`, clamp them to [-most, most] and pack them into `message`."""
+        """Round `values` and pack them into `message`."""
         words = message.view(np.uint64)
         if not isinstance(values, np.ndarray):
             Digits(values, words, self.base, self.digits).encode_votes()
             return
         codes = codes_for(len(values), words, self.base)
         whole = np.rint(values, out=codes[: len(values)])
-        np.clip(whole, -self.most, self.most, out=whole)
+        is_in_range = np.abs(whole) <= self.most
         whole += self.most
-        whole[~np.isfinite(values)] = self.base - 1
+        whole[~is_in_range] = self.base - 1
         pack(codes, self.base, words)
 
     @in_default_mode

@@ -30,6 +30,8 @@ def test_re_encoding_decoded_values_is_lossless(name, count):
         once, _ = passed(codec, values)
         twice, _ = passed(codec, once)
         assert once.tobytes() == twice.tobytes()
+        if name.startswith("votes"):
+            once = once[abs(values) <= codec.most]
         assert np.abs(once).max(initial=0) <= np.abs(values).max(initial=0) * 1.01 + name.startswith("votes")
 
 
@@ -91,7 +93,7 @@ def test_topk_is_exact_when_its_sample_is_unrepresentative():
 def test_votes_are_exact():
     values = np.arange(-9, 10, dtype=np.float32)
     assert passed(codec_of("votes:9"), values)[0].tolist() == values.tolist()
-    assert passed(codec_of("votes:3"), values)[0].tolist() == np.clip(values, -3, 3).tolist()
+    np.testing.assert_array_equal(passed(codec_of("votes:3"), values)[0], np.where(abs(values) > 3, np.nan, values))
 
 
 @pytest.mark.compiled
