@@ -14,6 +14,7 @@ from hpcdist.controller.definitions import Definitions, ignoring_side_effects
 from hpcdist.controller.resources import Slice
 from hpcdist.controller.trace import ARRAY, Kernel, Program, Spec, is_array, leaves, mapped, spec_of, trace
 from hpcdist.controller.trace_cache import key_of
+from hpcdist.device.buffers import problem_with_mask
 from hpcdist.device.transfers import on_host
 from hpcdist.errors import ArgumentError
 from hpcdist.graph.graph import Compute, Form
@@ -150,7 +151,7 @@ class BaseClient(ABC, Generic[Array]):
         Raises:
             MemoryError: The array does not fit within the controller's `memory` limit.
         """
-        whole = np.atleast_1d(on_host(array))
+        whole = _rows_of(array)
         layout = Layout.sharded(len(whole), devices.devices)
         return self.put(whole, spec_of(Form(layout, whole.shape[1:], whole.dtype), False))
 
@@ -167,7 +168,7 @@ class BaseClient(ABC, Generic[Array]):
         Raises:
             MemoryError: The array does not fit within the controller's `memory` limit.
         """
-        whole = np.atleast_1d(on_host(array))
+        whole = _rows_of(array)
         layout = Layout.replicated(len(whole), devices.devices)
         return self.put(whole, spec_of(Form(layout, whole.shape[1:], whole.dtype), True))
 
@@ -232,3 +233,9 @@ class BaseClient(ABC, Generic[Array]):
 
     def _check_kernels(self, kernels: list[Kernel]) -> None:
         """Raise `ArgumentError` if the hosts would compute something else than the client has traced."""
+
+
+def _rows_of(array: ArrayLike) -> NDArray:
+    if problem := problem_with_mask("the array", array):
+        raise ArgumentError(problem)
+    return np.atleast_1d(on_host(array))

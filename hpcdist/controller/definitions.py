@@ -27,6 +27,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from importlib.util import resolve_name
+from itertools import pairwise
 from operator import call, is_
 from threading import RLock
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
@@ -203,7 +204,7 @@ class _Uses(NamedTuple):
     names: frozenset[str]  # all that may name an attribute
     imports: tuple[str, ...]  # relative ones start with dots
     assigned: frozenset[str]  # global variables
-    fills_containers: bool
+    filled: frozenset[str]  # global variables
 
 
 @lru_cache(maxsize=4096)
@@ -212,7 +213,6 @@ def _uses(code: CodeType) -> _Uses:
     variables, names, imports = list[str](), set[str](), list[str]()
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
-    fills = any(each.opname == "STORE_SUBSCR" for each in instructions) or not _FILLING.isdisjoint(code.co_names)
     for at, instruction in enumerate(instructions):
         if instruction.opcode in dis.hasname and instruction.opname != "STORE_ATTR":  # `__init__` stores them all
             names.add(instruction.argval)
@@ -232,7 +232,26 @@ def _uses(code: CodeType) -> _Uses:
             names |= inner.names
         elif isinstance(constant, str):
             names.update([constant], re.findall(r"\{\w*\.(\w+)", constant))  # also fields such as "{0.rate}"
-    return _Uses(tuple(dict.fromkeys(variables)), frozenset(names), tuple(imports), frozenset(assigned), fills)
+    filled = _filled_globals(instructions)
+    return _Uses(tuple(dict.fromkeys(variables)), frozenset(names), tuple(imports), frozenset(assigned), filled)
+
+
+def _filled_globals(instructions: list[dis.Instruction]) -> frozenset[str]:
+    """Return the global variables to which the instructions may add items, directly or under a local name."""
+
+    def start_of(instruction: dis.Instruction) -> object:
+        return instruction.positions and (instruction.positions.lineno, instruction.positions.col_offset)
+
+    def is_filling_call(instruction: dis.Instruction) -> bool:
+        return instruction.opname == "LOAD_ATTR" and instruction.argval in _FILLING
+
+    targets = {start_of(each) for each in instructions if each.opname == "STORE_SUBSCR" or is_filling_call(each)}
+    return frozenset(
+        load.argval
+        for load, after in pairwise(instructions)
+        if load.opname == "LOAD_GLOBAL" and targets
+        if start_of(load) in targets or is_filling_call(after) or after.opname.startswith("STORE_FAST")
+    )
 
 
 def _cell_contents(cell: CellType) -> Any:
@@ -281,7 +300,7 @@ class _Search:
         imports: See `Definitions`.
         literals: The names and texts in the functions' code.
         assigned: The addresses of the global variables that a function assigns.
-        fillable: The addresses of those that a function reads which adds items to some container.
+        fillable: The addresses of those to which a function adds items.
     """
 
     def __init__(self, roots: Iterable[Any]) -> None:
@@ -359,8 +378,7 @@ class _Search:
         for name in uses.variables:
             self._item(variables, variables, name)
         self.assigned.update((id(variables), name) for name in uses.assigned)
-        if uses.fills_containers:
-            self.fillable.update((id(variables), name) for name in uses.variables)
+        self.fillable.update((id(variables), name) for name in uses.filled)
         for name in uses.imports:
             with suppress(ImportError):  # a relative import outside a package fails when the function runs
                 module = resolve_name(name, variables.get("__package__"))

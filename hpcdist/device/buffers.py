@@ -42,6 +42,13 @@ def problem_with_dtype(name: str, array: np.ndarray, dtypes: Mapping[str, np.dty
     return f"{name} has dtype {array.dtype}; supported are {', '.join(dtypes)}, in native byte order"
 
 
+def problem_with_mask(name: str, array: Any) -> str | None:
+    """Return an error message if the array `name` has masked values, otherwise None."""
+    if hasattr(array, "hardmask") and np.ma.is_masked(array):  # `np.ma` is slow to import
+        return f"{name} has masked values, but messages carry no mask; pass its filled(0)"
+    return None
+
+
 def problem_with_type(name: str, array: Any) -> str | None:
     """Return an error message if the argument `name` is not a plain NumPy array, otherwise None."""
     if type(array) in (np.ndarray, np.memmap):

@@ -15,7 +15,7 @@ from hpcdist.collectives.agree.signature import problem_of_memories
 from hpcdist.collectives.plan.plan import drop
 from hpcdist.collectives.run.progress_thread import background_progress
 from hpcdist.device import Accelerator, accelerator_of, current_gpu
-from hpcdist.device.buffers import address_of, problem_with_type
+from hpcdist.device.buffers import address_of, problem_with_mask, problem_with_type
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import AgreedError, ArgumentError, GraphError
 from hpcdist.graph.bound import BoundGraph
@@ -161,12 +161,14 @@ def _check_arrays(graph: Graph, arrays: Mapping[tuple[str, int], NDArray]) -> No
     An output may share memory with another array only where both hold the same rows of the distributed array.
 
     Raises:
-        GraphError: If either check fails.
+        GraphError: If either check fails, or an array has masked values.
     """
     placed = []  # (start address, end address, implied address of row 0, whether it is written, description)
     for (name, device), array in arrays.items():
         if not hasattr(array, "flags"):  # neither a NumPy nor a device array
             raise GraphError(problem_with_type(f"{name} on device {device}", array))
+        if problem := problem_with_mask(f"{name} on device {device}", array):
+            raise GraphError(problem)
         buffer = graph.buffers.get(name)
         if buffer is None or not array.size or array.shape[:1] != (buffer.form.layout.rows(device),):
             continue  # nothing to check, or `BoundGraph` rejects it later

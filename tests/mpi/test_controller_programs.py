@@ -70,7 +70,9 @@ def table():
 
 @controller.sharded
 def limited(x):
-    return np.clip(x * table(), 0, LIMIT) * SETTINGS.get("scale", 1)
+    y = np.clip(x * table(), 0, LIMIT) * SETTINGS.get("scale", 1)
+    y[y < 0] = 0  # this does not make SETTINGS a cache
+    return y
 
 
 @pytest.mark.parametrize(
@@ -92,6 +94,17 @@ def test_a_late_setting_is_refused_but_not_a_cache_or_an_unread_entry(comm, monk
         change()
         with pytest.raises(ArgumentError, match=f"reads {name},") if name else nullcontext():
             assert limited.on(device)(client.scatter([2.0], device)).get() == 2
+
+    controller.run(program, comm=comm)
+
+
+@pytest.mark.parametrize("way", ["scatter", "replicate"])
+def test_masked_values_are_refused(comm, way):
+    def program(client):
+        send, device = getattr(client, way), client.allocate(1)
+        assert send(np.ma.array([1.0, 2.0]), device).get().tolist() == [1, 2]
+        with pytest.raises(ArgumentError, match="has masked values"):
+            send(np.ma.array([1.0, 2.0], mask=[False, True]), device)
 
     controller.run(program, comm=comm)
 

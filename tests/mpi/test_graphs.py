@@ -184,6 +184,7 @@ def test_invalid_reshard_arguments_are_rejected_on_all_ranks(comm):
     refused("has no attribute 'shape'", [1.0, 1.0] if last else good)
     refused("must be a C-contiguous", np.ones(3) if last else good, after=held)
     refused("holds Python objects", np.array([[], []], object))
+    refused("has masked values", np.ma.array(good, mask=[False, last]))
     refused("is read-only", good, out=read_only if last else np.ones(2))
     refused("which cannot be added", np.zeros(2, "M8[s]"), Layout.summands(2, range(comm.size)), Layout.sharded(2, [0]))
     if comm.size > 1:
