@@ -24,8 +24,12 @@ logger = logging.getLogger(__name__)
 
 STDIN = "/proc/self/fd/0"
 REDIRECT_RANK_0 = f'if [ "{RANK_IN_SHELL}" = 0 ]; then exec < "$0"; fi; exec "$@"'
-# The input is open only for writing, as under nohup, so that a read fails instead of finding no data.
-UNREADABLE_ON_RANK_0 = f'if [ "{RANK_IN_SHELL}" = 0 ]; then exec 0> /dev/null; fi; exec "$@"'
+# The input is open only for writing, as under nohup, so that a read fails instead of finding no data. Unlike /dev/null,
+# Linux's clear_refs stays unreadable if the program opens it anew as /dev/stdin.
+UNREADABLE_ON_RANK_0 = (
+    f'if [ "{RANK_IN_SHELL}" = 0 ]; then if [ -w /proc/self/clear_refs ]; then exec 0> /proc/self/clear_refs; '
+    'else exec 0> /dev/null; fi; fi; exec "$@"'
+)
 
 
 def can_reopen() -> bool:
