@@ -39,6 +39,7 @@ from hpcdist.train.data_import import (
 )
 from hpcdist.train.inputs import TOKEN_MODELS, closed_on_error, match_checkpoint, open_data, open_dataset
 from hpcdist.train.saving.migration import scores_with_warning
+from hpcdist.train.saving.state import STABLE_DIGESTS
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.util import typed_json
 from hpcdist.util.caches import user_cache
@@ -108,7 +109,9 @@ def _function_warnings(data: CodeDataset, config: Config, stored: Mapping[str, A
     trained = stored["configuration"]
     if not _is_own_function(config.data, trained["data"]):
         return [UNCHECKED.format(config.data)]
-    if trained["collate"] != config.collate or not data.is_repeatable or data.digest == stored["data"]["digest"]:
+    is_comparable = data.is_repeatable and trained["collate"] == config.collate
+    has_other_digest = is_comparable and data.digest != stored["data"]["digest"]
+    if not (has_other_digest or data.has_other_samples(stored["data"].get(STABLE_DIGESTS, {}))):
         return []
     problem = f"{config.data} returns other samples than in training, so its test set may have been learned"
     if scores_with_warning(stored):

@@ -64,6 +64,20 @@ def crashing():
 def unseeded():
     return Samples(100, noise=np.random.default_rng()), Samples(40)
 
+def unseeded_split():
+    samples, order = Samples(140, noise=np.random.default_rng()), np.random.default_rng().permutation(140)
+    return Chosen(samples, order[:100]), Chosen(samples, order[100:])
+
+class Chosen:
+    def __init__(self, samples, order):
+        self.samples, self.order = samples, order
+
+    def __len__(self):
+        return len(self.order)
+
+    def __getitem__(self, index):
+        return self.samples[self.order[index]]
+
 class Lazy:
     pool = None
 
@@ -216,6 +230,12 @@ def test_unreadable_samples_are_retried_and_skipped_up_to_the_limit(shared, own,
 def test_classes_are_counted_once_and_not_again_on_resume(shared, own):
     assert "was read to count the classes" in said(shared, **own())
     assert "was read to count the classes" not in said(shared, **own(resume="auto", epochs=3))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_samples_with_their_own_generator_need_the_same_split_on_all_ranks(shared, own):
+    with pytest.raises(AgreedError, match="returns other samples on each rank"):
+        train(shared, **own("unseeded_split"))
 
 
 def test_samples_with_their_own_generator_train_with_a_warning(shared, own):

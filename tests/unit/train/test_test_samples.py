@@ -303,6 +303,14 @@ def data(seed):
 
 seeded = lambda: data(1)
 unseeded = another = lambda: data(None)
+
+class Noisy(list):
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        return x + np.random.default_rng().random(3, "f") / 100, y
+
+noisy = lambda: tuple(map(Noisy, data(1)))
+noisy_unseeded = lambda: tuple(map(Noisy, data(None)))
 """
 
 
@@ -319,6 +327,14 @@ def test_the_data_function_of_a_run_must_repeat_its_split():
     assert "seed its split" in hpcdist("evaluate run --data site/../own.py:unseeded", code=1)
     Path("own.py").unlink()
     assert "seed its split" in hpcdist("evaluate run --data site/own.py:unseeded", code=1)
+
+
+def test_samples_with_their_own_generator_must_repeat_their_split_too():
+    Path("own.py").write_text(SPLITTING)
+    hpcdist(f"{TRAIN} own.py:noisy")
+    assert scores("own.py:noisy")[0] == 50
+    hpcdist(f"{TRAIN} own.py:noisy_unseeded")
+    assert "seed its split" in hpcdist("evaluate run --data own.py:noisy_unseeded", code=1)
 
 
 COUNTING = """
@@ -385,8 +401,10 @@ def test_a_function_that_loads_its_training_set_twice_has_no_test_score():
         "import numpy as np\n"
         "def load(seed): return [(x, i % 2) for i, x in enumerate(np.random.default_rng(seed).random((60, 8), 'f'))]\n"
         "def twice(): return load(0), load(0)[:20]\n"
+        "def tail(): return load(0), load(0)[40:]\n"
         "def apart(): return load(0), load(1)[:20]\n"
     )
     assert "NO TEST SCORE" in hpcdist(f"{TRAIN} made.py:twice")
     assert summary()["is_test_learned"]
+    assert "NO TEST SCORE" in hpcdist(f"{TRAIN} made.py:tail")
     assert "NO TEST SCORE" not in hpcdist(f"{TRAIN} made.py:apart")
