@@ -3,6 +3,7 @@
 import errno
 import signal
 from collections import deque, namedtuple
+from itertools import pairwise
 from types import SimpleNamespace
 
 import ml_dtypes
@@ -207,6 +208,36 @@ def test_an_entry_that_cannot_be_filled_is_refused_if_the_loop_holds_it(shared):
     stopped(train, shared, 2, COMM, dtype="f4")
     with pytest.raises(ArgumentError, match="w cannot hold the stored state/w"):
         finished(train, shared, dtype="f8")
+
+
+@pytest.mark.parametrize("way", ["prefetches", "accumulates", "skips"])
+def test_only_a_prefetcher_stops_the_resume_of_hpcdists_optimizer(shared, way):
+    def train(folder, tick):
+        weights = {"w": np.zeros(1)}
+        optimizer = hpcdist.DistributedOptimizer(MPI.COMM_WORLD, weights, "sgd", 0.1)
+        run = Run(folder, optimizer=optimizer)
+
+        def work(i, applies):
+            if applies:
+                optimizer.step({"w": np.full(1, float(i))})
+            tick(run)
+
+        if way == "skips":
+            for i, _ in run.enumerate([0] * 12):
+                work(i, i > 0)
+        else:
+            pairs = run.enumerate([0] * 12)
+            for i, _ in (first for first, _ in pairwise(pairs)) if way == "prefetches" else pairs:
+                work(i, way == "prefetches" or i % 2)
+        optimizer.close()
+        return weights["w"].tolist()
+
+    if way != "prefetches":
+        assert_exact(train, shared, MPI.COMM_WORLD, steps=[8])
+        return
+    stopped(train, shared, 8, MPI.COMM_WORLD)
+    with pytest.raises(ArgumentError, match="If a prefetcher reads ahead"):
+        finished(train, shared)
 
 
 def test_a_part_that_a_launch_leaves_out_is_carried_along(shared):

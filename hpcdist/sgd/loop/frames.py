@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import dis
 import inspect
 import sys
@@ -11,6 +12,8 @@ from itertools import chain
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
+
+from hpcdist.sgd.loop.flow import loop_at
 
 FOLDER = str(Path(__file__).parent)
 
@@ -26,6 +29,14 @@ def callers() -> Iterator[FrameType]:
 def loop_frame() -> FrameType:
     """Return the frame that draws from the run's iterator."""
     return next(each for each in callers() if not each.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def iterates_directly(frame: FrameType) -> bool:
+    """Return whether the frame is at a `for` statement that has nothing around `run.enumerate()`."""
+    match loop_at(frame.f_code, frame.f_lineno):
+        case ast.For(iter=ast.Call(ast.Attribute(_, "enumerate"))):
+            return True
+    return False
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:

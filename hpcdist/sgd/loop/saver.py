@@ -24,6 +24,8 @@ from hpcdist.util.signals import handled
 from hpcdist.util.stop_request import StopRequest
 
 UNTIL_LOOP = 5.0  # seconds after a SIGTERM within which a loop must begin
+MOST_LAG = 8  # batches that a prefetcher holds
+LAG_EVIDENCE = 3  # steps in a row; at the end of an epoch, accumulation can give two
 USUAL_ACCUMULATION = 32  # batches for which a save waits for an optimizer, unless it has seen that take more
 STOP_PATIENCE = 10.0  # seconds for which a stop waits for one
 
@@ -92,6 +94,14 @@ class Accumulation:
         self._first = self._latest = updates()
         self._batches = 0  # since the latest step
         self._longest = USUAL_ACCUMULATION
+        self._updating: list[int] = []  # the numbers of the first batches with a step
+        self._count = 0
+
+    @property
+    def lags(self) -> bool:
+        """Whether the steps began a few batches late and then came with each batch, unlike those that accumulate."""
+        numbers = self._updating
+        return len(numbers) == LAG_EVIDENCE and 0 < numbers[0] <= MOST_LAG and numbers[-1] - numbers[0] < len(numbers)
 
     def note_batch(self) -> None:
         """Count a batch that the loop has worked on."""
@@ -99,8 +109,11 @@ class Accumulation:
         if (updates := self._updates()) != self._latest:
             if self._latest != self._first:  # the first step may follow a phase without gradients
                 self._longest = max(self._longest, self._batches)
+            if len(self._updating) < LAG_EVIDENCE:
+                self._updating.append(self._count)
             self._latest = updates
             self._batches = 0
+        self._count += 1
 
     def is_open(self) -> bool:
         """Return whether gradients accumulate for a step that should come soon."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -53,3 +54,23 @@ def schedule_arguments(parts: Mapping[str, Part]) -> dict[str, str]:
         if phases := attributes.get("_schedule_phases"):  # of OneCycleLR
             arguments[f"pct_start of {name}"] = f"{(phases[0]['end_step'] + 1) / attributes['total_steps']:.6g}"
     return arguments
+
+
+@diagnostic("the schedules", dict)
+def function_counts(parts: Mapping[str, Part]) -> dict[str, int]:
+    """Return the integers that the functions of a `LambdaLR` read, which no state dict holds, by their descriptions."""
+    counts = {}
+    for name, scheduler in _schedulers(parts):
+        for function in vars(scheduler).get("lr_lambdas", ()):
+            counts |= {f"{key} of {name}": value for key, value in _read_by(function).items() if type(value) is int}
+    return counts
+
+
+def _read_by(function: Any) -> Mapping[str, Any]:
+    if isinstance(function, partial):  # as in Transformers' schedules
+        return function.keywords
+    if not inspect.isfunction(function):
+        return {}
+    variables = inspect.getclosurevars(function)
+    defaults = {name: each.default for name, each in inspect.signature(function).parameters.items()}
+    return {**variables.globals, **variables.nonlocals, **defaults}

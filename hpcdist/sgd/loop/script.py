@@ -15,7 +15,7 @@ from hpcdist.sgd.loop.contents import RunContents
 from hpcdist.sgd.loop.early_ends import step_limits
 from hpcdist.sgd.loop.notes import Problems, RunNotes, or_harmless, unlisted
 from hpcdist.sgd.loop.resume import Resume
-from hpcdist.sgd.loop.schedule_settings import schedule_lengths
+from hpcdist.sgd.loop.schedule_settings import function_counts, schedule_lengths
 from hpcdist.sgd.loop.variables import Variables
 
 NUMBER = re.compile(r"\d+\.?\d*(?:e[-+]\d+)?")
@@ -50,6 +50,7 @@ class Script:
         self._harmless = harmless
         self._fail = fail
         self._settings = contents.scripts_settings() | schedule_lengths(contents.parts)
+        self._counts = function_counts(contents.parts)
         self._subsets: set[tuple[int, str]] = set()  # the `BatchSource.split` of the variables before the loop
         self._trained_subsets: set[tuple[int, str]] = set()  # those of them that the loop has drawn from
         self._loaders: set[LoaderData] = set()  # the `BatchSource.data` of those variables
@@ -97,6 +98,8 @@ class Script:
     def record(self) -> dict[str, Any]:
         """Return this rank's metadata for a save."""
         record: dict[str, Any] = {"settings": self._settings, **self._end_record}
+        if self._counts:
+            record["function counts"] = self._counts
         if samples := self._variables.array_samples():
             record |= {"array samples": samples, "array shapes": self._variables.array_shapes()}
         if self._trained_subsets:
@@ -125,6 +128,16 @@ class Script:
                 problems[f"{text}, which counts steps of the earlier global batch; keep that batch"] = "schedule"
             else:
                 problems[f"{text}; to change it, assign it inside the inner loop"] = "schedule"
+        return problems | self._counts_of_other_batch(resume)
+
+    def _counts_of_other_batch(self, resume: Resume) -> Problems:
+        """Return a problem for each count in a schedule's function that has followed the number of ranks."""
+        growth = self._comm.size / len(resume.shared["ranks"])
+        problems = {}
+        for name, first in resume.own.get("function counts", {}).items():
+            if _is_divided(first, now := self._counts.get(name, first), growth):
+                text = f"the script sets {name} to {now} instead of {first}, but the schedule has counted steps"
+                problems[f"{text} of the earlier global batch; keep that batch"] = "schedule"
         return problems
 
     def _follows_ranks(self, resume: Resume, setting: str, first: str, may_be_count: bool = True) -> bool:

@@ -1,5 +1,7 @@
 """A finished PyTorch run, and a script with another split or other settings."""
 
+from functools import partial
+
 import pytest
 from mpi4py import MPI
 from support.run_cases import finished, stopped
@@ -114,3 +116,20 @@ def test_on_more_ranks_a_schedule_of_fewer_steps_has_finished_but_cannot_continu
     with pytest.raises(ArgumentError, match="stored 12, which counts steps of the earlier global batch"):
         finished(fit, shared, schedule=shorter, epochs=4)
     finished(fit, shared, schedule=shorter, epochs=4, harmless=["schedule"])
+
+
+def linear(step, *, total):
+    return 1 - step / total
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    "function", [lambda total: partial(linear, total=total), lambda total: lambda s: 1 - s / total]
+)
+def test_on_more_ranks_a_function_with_fewer_steps_cannot_continue(shared, function):
+    if COMM.rank == 0:
+        stopped(partial(fit, schedule=("LambdaLR", function(24)), comm=MPI.COMM_SELF), shared, 1, MPI.COMM_SELF)
+    COMM.Barrier()
+    with pytest.raises(ArgumentError, match=r"total of scheduler to \d+ instead of 24"):
+        finished(fit, shared, schedule=("LambdaLR", function(24 // COMM.size)))
+    finished(fit, shared, schedule=("LambdaLR", function(24)))
