@@ -59,7 +59,7 @@ def schedule_arguments(parts: Mapping[str, Part]) -> dict[str, str]:
 @diagnostic("the schedules", dict)
 def function_counts(parts: Mapping[str, Part]) -> dict[str, int]:
     """Return the integers that the functions of a `LambdaLR` read, which no state dict holds, by their descriptions."""
-    counts = {}
+    counts: dict[str, int] = {}
     for name, scheduler in _schedulers(parts):
         for function in vars(scheduler).get("lr_lambdas", ()):
             counts |= {f"{key} of {name}": value for key, value in _read_by(function).items() if type(value) is int}
