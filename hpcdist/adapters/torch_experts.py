@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from mpi4py import MPI
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
@@ -22,6 +23,7 @@ from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.device.foreign import as_array
 from hpcdist.errors import ArgumentError
 from hpcdist.mpi.collective_errors import agree_on, waiting_for_all
+from hpcdist.mpi.comm_cache import ranks_in
 from hpcdist.mpi.out_of_band import OUT_OF_BAND
 from hpcdist.mpi.world import guard
 from hpcdist.parallel.experts.dispatch import Batch, Dispatcher
@@ -137,11 +139,8 @@ class ShardedExperts(nn.Module):
             return
         own = set(parameters)
         names = {name for name, each in ddp.module.named_parameters() if each in own} if ddp else set()
-        if ddp and names & ddp.parameters_to_ignore and (size := ddp.process_group.size()) != self._comm.size:
-            raise ArgumentError(
-                f"the experts are sharded over {self._comm.size} ranks, but DDP has {size}, so their replicas would "
-                "train apart; give ShardedExperts a communicator of DDP's ranks"
-            )
+        if ddp and names & ddp.parameters_to_ignore:
+            self._refuse_other_ranks(ddp.process_group)
         if self._comm.size == 1:
             self._checked = checked
             return
@@ -157,6 +156,16 @@ class ShardedExperts(nn.Module):
             _SAMPLED[ddp] = self, sorted(trained, key=Tensor.numel)[:4]
             _hook_optimizers()
         self._checked = checked
+
+    def _refuse_other_ranks(self, group: dist.ProcessGroup) -> None:
+        own = sorted(ranks_in(MPI.COMM_WORLD, self._comm))
+        averaging = sorted(dist.get_process_group_ranks(group))
+        has_same_numbers = dist.get_world_size() == MPI.COMM_WORLD.size
+        if len(own) != len(averaging) or (has_same_numbers and own != averaging):
+            raise ArgumentError(
+                f"the {len(own)} ranks of the experts are not DDP's {len(averaging)} ranks, so the experts' replicas "
+                "would train apart; give ShardedExperts a communicator of DDP's ranks"
+            )
 
     def _compare_ranks(self) -> None:
         """Refuse what the ranks have done differently since the last comparison. Collective."""

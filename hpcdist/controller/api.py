@@ -236,6 +236,7 @@ class BaseClient(ABC, Generic[Array]):
 
 
 def _rows_of(array: ArrayLike) -> NDArray:
-    if problem := problem_with_mask("the array", array):
-        raise ArgumentError(problem)
+    for part in array if isinstance(array, list | tuple) else [array]:
+        if problem := problem_with_mask("the array", part):
+            raise ArgumentError(problem)
     return np.atleast_1d(on_host(array))

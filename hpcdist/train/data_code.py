@@ -40,10 +40,11 @@ def open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | N
     )
     data.prefers_flat = stored is not None and STRUCTURED not in stored["data"]
     agree_on(comm, {"the data set": data.form})
-    if len({*comm.allgather(data.digest)}) > 1 and not any(comm.allgather(data.is_repeatable)):
+    if len({*comm.allgather(data.digest)}) > 1 and not all(comm.allgather(data.is_repeatable)):
         has_same = not data.has_other_samples(comm.bcast(data.stable_digests))
         problem = f"{config.data} returns other samples on each rank, so test samples may be learned; seed its split"
         agree(comm, has_same, problem)
+        data.is_repeatable = False
         data.digest = xxh64_hexdigest(data.form.encode())  # no sample identifies such data
     agree_on(comm, {f"the digest of {config.data} (does it seed its randomness?)": data.digest})
     if stored and (stored.get(INPUT_SCALING) or stored.get(TARGET_SCALING)):

@@ -109,7 +109,8 @@ def _function_warnings(data: CodeDataset, config: Config, stored: Mapping[str, A
     trained = stored["configuration"]
     if not _is_own_function(config.data, trained["data"]):
         return [UNCHECKED.format(config.data)]
-    is_comparable = data.is_repeatable and trained["collate"] == config.collate
+    was_repeatable = STABLE_DIGESTS not in stored["data"]
+    is_comparable = was_repeatable and data.is_repeatable and trained["collate"] == config.collate
     has_other_digest = is_comparable and data.digest != stored["data"]["digest"]
     if not (has_other_digest or data.has_other_samples(stored["data"].get(STABLE_DIGESTS, {}))):
         return []

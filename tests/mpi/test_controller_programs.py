@@ -103,8 +103,10 @@ def test_masked_values_are_refused(comm, way):
     def program(client):
         send, device = getattr(client, way), client.allocate(1)
         assert send(np.ma.array([1.0, 2.0]), device).get().tolist() == [1, 2]
-        with pytest.raises(ArgumentError, match="has masked values"):
-            send(np.ma.array([1.0, 2.0], mask=[False, True]), device)
+        masked = np.ma.array([1.0, 2.0], mask=[False, True])
+        for array in (masked, [masked, masked]):
+            with pytest.raises(ArgumentError, match="has masked values"):
+                send(array, device)
 
     controller.run(program, comm=comm)
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from functools import partial
 from itertools import islice
 from typing import Any
 
 from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.objects import is_data
 from hpcdist.sgd.loop.parts import Part
 
 LENGTHS = ("T_max", "total_steps", "total_iters", "t_initial", "milestones", "_milestones")
@@ -58,11 +59,15 @@ def schedule_arguments(parts: Mapping[str, Part]) -> dict[str, str]:
 
 @diagnostic("the schedules", dict)
 def function_counts(parts: Mapping[str, Part]) -> dict[str, int]:
-    """Return the integers that the functions of a `LambdaLR` read, which no state dict holds, by their descriptions."""
+    """Return the integers and the loaders' lengths that the functions of a `LambdaLR` read, by their descriptions."""
     counts: dict[str, int] = {}
     for name, scheduler in _schedulers(parts):
         for function in vars(scheduler).get("lr_lambdas", ()):
-            counts |= {f"{key} of {name}": value for key, value in _read_by(function).items() if type(value) is int}
+            for key, value in _read_by(function).items():
+                if type(value) is int:
+                    counts[f"{key} of {name}"] = value
+                elif is_data(value) and isinstance(getattr(value, "dataset", None), Sized):
+                    counts[f"len({key}) of {name}"] = len(value)
     return counts
 
 

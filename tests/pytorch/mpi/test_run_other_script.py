@@ -122,14 +122,19 @@ def linear(step, *, total):
     return 1 - step / total
 
 
+def over_loader(steps):
+    total = torch.utils.data.DataLoader(range(steps))
+    return lambda step: 1 - step / len(total)
+
+
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(
-    "function", [lambda total: partial(linear, total=total), lambda total: lambda s: 1 - s / total]
+    "function", [lambda total: partial(linear, total=total), lambda total: lambda s: 1 - s / total, over_loader]
 )
 def test_on_more_ranks_a_function_with_fewer_steps_cannot_continue(shared, function):
     if COMM.rank == 0:
         stopped(partial(fit, schedule=("LambdaLR", function(24)), comm=MPI.COMM_SELF), shared, 1, MPI.COMM_SELF)
     COMM.Barrier()
-    with pytest.raises(ArgumentError, match=r"total of scheduler to \d+ instead of 24"):
+    with pytest.raises(ArgumentError, match=r"total\)? of scheduler to \d+ instead of 24"):
         finished(fit, shared, schedule=("LambdaLR", function(24 // COMM.size)))
     finished(fit, shared, schedule=("LambdaLR", function(24)))

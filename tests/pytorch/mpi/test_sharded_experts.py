@@ -232,7 +232,7 @@ def test_pytorchs_distributed_checkpoint_is_refused(shared_folder):
 @pytest.mark.mpi(min_size=2)
 def test_experts_on_a_part_of_ddps_ranks_are_refused():
     part = COMM.Split(RANK % 2)
-    with pytest.raises(hpcdist.ArgumentError, match=f"over {part.size} ranks, but DDP has {SIZE}"):
+    with pytest.raises(hpcdist.ArgumentError, match=f"{part.size} ranks of the experts are not DDP's {SIZE}"):
         loss_of(DistributedDataParallel(exclude_from_ddp(mixture(part))), 0)
 
 

@@ -309,6 +309,12 @@ class Noisy(list):
         x, y = super().__getitem__(index)
         return x + np.random.default_rng().random(3, "f") / 100, y
 
+class Flipped(list):
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        return x[::-1].copy() if index > 1 and np.random.default_rng().random() < 0.5 else x, y
+
+flipped = lambda: tuple(map(Flipped, data(1)))
 noisy = lambda: tuple(map(Noisy, data(1)))
 noisy_unseeded = lambda: tuple(map(Noisy, data(None)))
 """
@@ -331,8 +337,9 @@ def test_the_data_function_of_a_run_must_repeat_its_split():
 
 def test_samples_with_their_own_generator_must_repeat_their_split_too():
     Path("own.py").write_text(SPLITTING)
-    hpcdist(f"{TRAIN} own.py:noisy")
-    assert scores("own.py:noisy")[0] == 50
+    for data in ("own.py:noisy", "own.py:flipped"):
+        hpcdist(f"{TRAIN} {data}")
+        assert scores(data)[0] == 50
     hpcdist(f"{TRAIN} own.py:noisy_unseeded")
     assert "seed its split" in hpcdist("evaluate run --data own.py:noisy_unseeded", code=1)
 
