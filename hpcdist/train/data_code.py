@@ -13,7 +13,7 @@ from xxhash import xxh64_hexdigest
 from hpcdist.checkpoint.layout import INPUT_SCALING, TARGET_SCALING
 from hpcdist.errors import AgreedError
 from hpcdist.mpi.collective_errors import agree, agree_on, on_all
-from hpcdist.train.saving.state import COUNTED_CLASSES, STRUCTURED
+from hpcdist.train.saving.state import COUNTED_CLASSES, STABLE_DIGESTS, STRUCTURED
 from hpcdist.train.settings.config import Config
 from hpcdist.util.user_code import load_seeded, names_code
 
@@ -40,11 +40,14 @@ def open_code(comm: MPI.Intracomm, config: Config, stored: Mapping[str, Any] | N
     )
     data.prefers_flat = stored is not None and STRUCTURED not in stored["data"]
     agree_on(comm, {"the data set": data.form})
-    if len({*comm.allgather(data.digest)}) > 1 and not all(comm.allgather(data.is_repeatable)):
+    was_repeatable = stored is None or STABLE_DIGESTS not in stored["data"]
+    data.is_repeatable = all(comm.allgather(data.is_repeatable))
+    if not (data.is_repeatable and was_repeatable):
+        on_all(comm, data.identify_stable_parts)
+    if len({*comm.allgather(data.digest)}) > 1 and not data.is_repeatable:
         has_same = not data.has_other_samples(comm.bcast(data.stable_digests))
         problem = f"{config.data} returns other samples on each rank, so test samples may be learned; seed its split"
         agree(comm, has_same, problem)
-        data.is_repeatable = False
         data.digest = xxh64_hexdigest(data.form.encode())  # no sample identifies such data
     agree_on(comm, {f"the digest of {config.data} (does it seed its randomness?)": data.digest})
     if stored and (stored.get(INPUT_SCALING) or stored.get(TARGET_SCALING)):
