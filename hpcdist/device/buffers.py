@@ -42,10 +42,10 @@ def problem_with_dtype(name: str, array: np.ndarray, dtypes: Mapping[str, np.dty
     return f"{name} has dtype {array.dtype}; supported are {', '.join(dtypes)}, in native byte order"
 
 
-def problem_with_mask(name: str, array: Any) -> str | None:
+def problem_with_mask(name: str, array: Any, variable: str = "array") -> str | None:
     """Return an error message if the array `name` has masked values, otherwise None."""
     if hasattr(array, "hardmask") and np.ma.is_masked(array):  # `np.ma` is slow to import
-        return f"{name} has masked values, but messages carry no mask; pass its filled(0)"
+        return f"{name} has masked values, but messages carry no mask; pass {variable}.filled(0)"
     return None
 
 
