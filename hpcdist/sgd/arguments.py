@@ -30,10 +30,9 @@ from hpcdist.sgd.reduction import methods
 from hpcdist.sgd.sampler import DistributedSampler, total_steps
 from hpcdist.sgd.setting_warnings import (
     codec_warnings,
-    layer_warnings,
     momentum_warnings,
     problem_with_codec,
-    problem_with_decay,
+    problem_with_vectors,
 )
 from hpcdist.util.ranges import Natural, finite, one_of, violations
 
@@ -94,7 +93,7 @@ def checked_arrays(comm: MPI.Intracomm, parameters: Any, settings: Settings, sam
 
 def problem_with_new_run(settings: Settings, layers: Sequence[LayerRange], sampler: DistributedSampler | None) -> str:
     """Return why a run would be trained without a setting that it names, or "". A stored run may continue."""
-    if problem := problem_with_decay(settings.weight_decay, layers):
+    if problem := problem_with_vectors(settings.optimizer, settings.weight_decay, layers):
         return problem
     return "" if sampler is None else problem_with_codec(settings.codec, settings.warmup, total_steps(sampler))
 
@@ -106,7 +105,6 @@ def setting_warnings(
     given = settings.hyperparameters
     momentum = given["betas"][0] if "betas" in given else given.get("momentum")
     yield from momentum_warnings(settings.optimizer, momentum, settings.schedule, settings.codec)
-    yield from layer_warnings(settings.optimizer, layers)
     if problem := problem_with_new_run(settings, layers, sampler):
         yield f"warning: {problem}"
     steps = None if sampler is None else total_steps(sampler)

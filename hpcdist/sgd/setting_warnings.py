@@ -55,15 +55,16 @@ def problem_with_codec(codec: str, warmup: int, steps: int) -> str:
     return ""
 
 
-def layer_warnings(optimizer: str, layers: Iterable[LayerRange]) -> Iterator[str]:
-    """Warn if the optimizer has layer-wise learning rates, and the model has no matrix to which they apply."""
-    if optimizer in NORMALIZING and all(layer.plain for layer in layers):
-        yield f"warning: the layer-wise learning rates of {optimizer} have {NO_MATRIX}"
-
-
-def problem_with_decay(decay: float, layers: Iterable[LayerRange]) -> str:
-    """Return a problem if a weight decay that the user has given applies to no layer of the whole model, or ""."""
-    if decay and all(layer.plain for layer in layers):
+def problem_with_vectors(optimizer: str, decay: float, layers: Iterable[LayerRange]) -> str:
+    """Return a problem if the optimizer or a weight decay that the user has given needs a matrix in `layers`, or ""."""
+    if not all(layer.plain for layer in layers):
+        return ""
+    if optimizer in NORMALIZING:
+        return (
+            f"the layer-wise learning rates of {optimizer} have {NO_MATRIX}; choose another optimizer, or give the "
+            "weights the shape (n, 1)"
+        )
+    if decay:
         return (
             f"the weight decay of {decay:g} has {NO_MATRIX}; leave the decay out, or give the weights the shape (n, 1)"
         )

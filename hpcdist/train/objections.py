@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from hpcdist.data.sample_source import VALIDATION
 from hpcdist.errors import SettingError
 from hpcdist.optim.layers import layers_of
-from hpcdist.sgd.setting_warnings import problem_with_codec, problem_with_decay
+from hpcdist.sgd.setting_warnings import problem_with_codec, problem_with_vectors
 from hpcdist.train.method import RunState
 from hpcdist.train.settings.config import AUTO, Config
 from hpcdist.util.user_code import names_code
@@ -30,9 +30,9 @@ def objections(state: RunState) -> Iterator[str]:
         )
     if config.metric == "accuracy" and data.is_regression and config.loss in (AUTO, "mse"):
         yield f"--metric accuracy needs classes, but the targets of {config.data} are real numbers; use --metric loss"
-    is_decay_given = config.weight_decay != Config.weight_decay
+    given_decay = 0.0 if config.weight_decay == Config.weight_decay else config.weight_decay
     # `shapes` describes the whole model, even on a rank that holds only a pipeline stage or some experts.
-    if is_decay_given and (problem := problem_with_decay(config.weight_decay, layers_of(state.model.shapes))):
+    if problem := problem_with_vectors(config.optimizer, given_decay, layers_of(state.model.shapes)):
         yield problem
     compresses_late = config.codec and not config.preset
     if compresses_late and (problem := problem_with_codec(config.codec, config.warmup, state.total_steps)):

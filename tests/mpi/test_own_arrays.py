@@ -365,6 +365,15 @@ def test_a_rebound_container_is_refused_in_half_precision(keeps_casts):
             optimizer.step([casts[0]])
 
 
+@pytest.mark.parametrize("name", ["lars", "lamb"])
+def test_layer_wise_rates_of_vectors_are_refused(name):
+    weights = [np.zeros(2)]
+    with DistributedOptimizer(COMM, weights, name, 0.1) as optimizer:
+        with pytest.raises(ArgumentError, match=f"the layer-wise learning rates of {name} have no effect"):
+            optimizer.step([ONES])
+        assert not weights[0].any()
+
+
 def test_a_decay_of_vectors_is_refused_unless_a_stored_run_continues(caplog):
     with sgd([np.zeros(2)]) as earlier, sgd([np.zeros(2)], weight_decay=0.5) as optimizer:
         with pytest.raises(ArgumentError, match=r"leave the decay out, or give the weights the shape \(n, 1\)"):

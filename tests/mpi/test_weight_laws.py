@@ -149,12 +149,12 @@ def after_steps(optimizer, steps=3):
     """Return a weight after some steps with a gradient of 1."""
     with optimizer:
         for _ in range(steps):
-            optimizer.step([np.ones(8, np.float32)])
+            optimizer.step([np.ones(8, np.float32), np.ones((1, 1), np.float32)])
     return optimizer.weights[0][0]
 
 
 def start(name, **settings):
-    return DistributedOptimizer(COMM, [np.zeros(8, np.float32)], name, 1.0, **settings)
+    return DistributedOptimizer(COMM, [np.zeros(8, np.float32), np.zeros((1, 1), np.float32)], name, 1.0, **settings)
 
 
 @pytest.mark.parametrize("name", ["momentum", "nesterov", "lars"])
@@ -178,7 +178,7 @@ def test_one_cycle_keeps_a_given_momentum_and_that_of_onebit(settings, momentum)
         for _ in sampler:
             velocity = momentum * velocity + 1
             expected -= optimizer.learning_rate * velocity
-            optimizer.step([np.ones(8, np.float32)])
+            optimizer.step([np.ones(8, np.float32), np.ones((1, 1), np.float32)])
     assert optimizer.weights[0][0] == pytest.approx(expected, 0.01)
 
 

@@ -426,7 +426,7 @@ def optimizer_cases():
     arrays = st.builds(Array, dtype=st.just("f4"), shape=shapes, strides=st.sampled_from("CF"))
     more = [{}, {"shard": True}, {"precision": "float16"}, {"precision": "bfloat16"}, {"codec": "topk:0.5"}]
     return st.tuples(
-        st.dictionaries(names, arrays, max_size=2).map(lambda each: {"w": Array("f4"), **each}),
+        st.dictionaries(names, arrays, max_size=2).map(lambda each: {"w": Array("f4", (3, 2)), **each}),
         st.sampled_from(["sgd", "momentum", "adamw", "lamb"]),
         st.sampled_from(more),
     )

@@ -50,6 +50,7 @@ def objections_to(splits=("train", "test"), is_regression=False, shape=(3,), **s
         ({"metric": "m.py:errors", "minimize": True}, "add --validation"),
         ({"metric": "accuracy", "splits": ["validation"], "is_regression": True}, "use --metric loss"),
         ({"weight_decay": 0.1}, "leave the decay out, or give the weights the shape (n, 1)"),
+        ({"optimizer": "lars"}, "choose another optimizer, or give the weights the shape (n, 1)"),
         ({"preset": "server", "rules": "rate=0.5"}, "rate=0.5 has no effect with sends=gradients"),
         ({"preset": "local-sgd", "rules": "grace=2"}, "grace=2 has no effect with quorum=1"),
         ({"preset": "local-sgd", "rules": "outer=nesterov"}, "add the rule momentum=0.8"),
@@ -67,6 +68,7 @@ def test_a_setting_that_would_not_do_what_it_says_is_objected_to(settings, words
     [
         {"metric": "m.py:errors"},
         {"weight_decay": 0.0},
+        {"optimizer": "lamb", "shape": (3, 1)},
         {"weight_decay": 0.1, "shape": (3, 1)},
         {"metric": "accuracy", "splits": ["validation"]},
         {"preset": "diloco", "rules": "outer=sgd,momentum=0"},
