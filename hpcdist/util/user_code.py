@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import importlib.util
+import inspect
 import sys
 import threading
 import traceback
@@ -15,6 +16,7 @@ from contextlib import contextmanager
 from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import CodeType, FunctionType
 from typing import Any
 
 import numpy as np
@@ -151,6 +153,29 @@ def _seed_torch() -> None:
 def _seed_gpu() -> None:
     """Seed the generators of PyTorch's GPUs, now or when CUDA starts. This is too slow for each sample."""
     sys.modules["torch"].cuda.manual_seed_all(_torch_seed[0])
+
+
+@cache
+def forward_methods(kind: type) -> list[FunctionType]:
+    """Return the `forward` of a class of PyTorch modules, and the methods and properties that it names, recursively."""
+    classes = [each for each in kind.__mro__ if each is not sys.modules["torch"].nn.Module]
+    names = ["forward"]
+    functions = []
+    for name in names:  # the list grows
+        members = (vars(each).get(name) for each in classes)
+        for member in (each.fget if isinstance(each, property) else each for each in members):
+            if inspect.isfunction(member) and inspect.isfunction(function := inspect.unwrap(member)):
+                functions.append(function)
+                names += {each for code in nested_code(function.__code__) for each in code.co_names} - {*names}
+    return functions
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield `code`, and that of the functions within it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from nested_code(constant)
 
 
 def describe_failure(error: BaseException, *names: str) -> str:

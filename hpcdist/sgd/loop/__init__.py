@@ -8,6 +8,7 @@ Modules, from the user's loop downwards. Those named `torch_*` are imported only
     parts, torch_parts, torch_step: Take the state from the user's objects, and give it back.
     storage, destinations: That state in a checkpoint.
     variables, flow, kept: Find the unsaved variables, decide which of them matter, and keep those.
-    frames, objects: Read the program's frames, and look into its objects.
+    choices: Find the losses, functions and layers that a stopped loop had replaced.
+    frames, objects, layers: Read the program's frames, and look into its objects and modules.
     seeds: Random numbers as a function of the position.
 """

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from itertools import chain, islice
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from mpi4py import MPI
 
@@ -24,6 +24,7 @@ from hpcdist.sgd.optimizer import DistributedOptimizer
 
 if TYPE_CHECKING:
     from hpcdist.sgd.loop.torch_loader import Loaders
+    from hpcdist.sgd.loop.torch_parts import Module
     from hpcdist.sgd.loop.torch_step import StepState
 
 # Settings of PyTorch's optimizers: the first two follow the script's edits, and the others choose an implementation.
@@ -80,6 +81,10 @@ class RunContents:
     def objects(self) -> list[Any]:
         """Return the program's objects that are saved."""
         return [part.given for part in self.parts.values()]
+
+    def modules(self) -> dict[str, Any]:
+        """Return PyTorch's modules among the parts by name, without their wrappers."""
+        return {name: cast("Module", part).plain for name, part in self.parts.items() if part.is_module}
 
     def remember_rates(self) -> Callable[[], None]:
         """Return a function that gives the optimizers their present rates and other settings back."""

@@ -1,7 +1,8 @@
 """Follow a value that a resume would lose through the program's source, to see whether it can change a result.
 
 The value matters if it reaches a part or a written model, or a branch that does more than log. The program's own
-functions are entered. Any other call passes its arguments on to its result, unless its name is listed here.
+functions are entered, also those that a library calls back. Any other call passes its arguments on to its result,
+unless its name is listed here.
 Under a condition that depends on the value, a call that takes weights and returns nothing is taken to write them.
 """
 
@@ -15,13 +16,14 @@ import re
 import sysconfig
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cache
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from numbers import Number
 from types import CodeType
 from typing import Any
 
 from hpcdist.checkpoint.nested import is_tensor
+from hpcdist.sgd.loop.layers import forward_functions, is_module
 from hpcdist.util.paths import PACKAGE
 
 LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
@@ -41,6 +43,7 @@ SCALARS = {"item", "float", "int", "len", "str", "format"}
 ADDING = {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
 OVERWRITING = {"clear", "fill", "fill_", "zero_", "copy_", "set", "normal_", "uniform_", "seed", "manual_seed"}
 OUTPUTS = {"copyto": 0, "Recv": 0, "Allreduce": 1, "Reduce": 1, "Allgather": 1, "Gather": 1, "Scatter": 1}  # positions
+EXTREMES = {"max", "min", "maximum", "minimum", "fmax", "fmin"}
 FORMS = {"shape", "dtype", "ndim", "device"}
 DEPTH = 5  # of calls, and of the keys below a variable
 PASSES = 3  # over the body of a loop
@@ -82,6 +85,7 @@ class Flow:
         reads: If `places` are variables that do not exist yet, this collects those that may be read while unassigned.
         companions: The names that a branch on the value assigns together with it.
         counting_loop: The `for` statement that assigns the value in each pass, if it is a count.
+        is_outer: Whether the loop is the outer one, so that the code below it reports the run's results.
         tiles: For an array, the views that cover it. Once all of them are overwritten, so is the array.
     """
 
@@ -95,6 +99,7 @@ class Flow:
     reads: set[str] | None = None
     companions: set[str] = field(default_factory=set)
     counting_loop: ast.For | None = None
+    is_outer: bool = False
     tiles: Mapping[Place, Lost] = field(default_factory=dict)
 
     def matters(self) -> bool:
@@ -102,6 +107,7 @@ class Flow:
         try:
             for code in self.frames:
                 self._has_begun = False
+                self._extremes: Lost = set()  # the lost places that keep a best score, as `best = max(best, score)`
                 self._calls = [code]
                 self._block(_statements_of(code), _Scope(code, self.frames[code]))
         except _Reached:
@@ -113,9 +119,18 @@ class Flow:
             if not self._has_begun and scope.code is self.code and node.lineno <= self.line <= _end_of_header(node):
                 self._has_begun = True
                 scope.lost |= self.places
-                if self.skips_loop:
-                    continue
-            self._statement(node, scope)
+                if not self.skips_loop:
+                    self._statement(node, scope)
+                    self._guard_extremes(node, scope)
+            else:
+                self._statement(node, scope)
+
+    def _guard_extremes(self, loop: ast.stmt, scope: _Scope) -> None:
+        """End the search if the code below the outer loop reads a best score of which the earlier epochs are lost."""
+        extremes = {place for place in self._extremes if _below(scope.lost, place)} if self.is_outer else set()
+        below = (each for each in nodes_of(scope.code) if getattr(each, "lineno", 0) > (loop.end_lineno or 0))
+        if extremes and any(_place(each) in extremes for each in below):
+            raise _Reached
 
     def _statement(self, node: ast.stmt, scope: _Scope) -> None:
         match node:
@@ -176,8 +191,15 @@ class Flow:
             case ast.Try(body, _, orelse, finalbody):
                 self._block([*body, *orelse, *finalbody], scope)
             case ast.Match(subject, cases):
-                body = [each for case in cases for each in case.body]
-                self._branch(body, [subject] if self._value(subject, scope) else [], scope)
+                tests = [subject] if self._value(subject, scope) else []
+                before = set(scope.lost)
+                has_default = ast.unparse(cases[-1].pattern) == "_" and not cases[-1].guard
+                after = set() if has_default else set(before)
+                for case in cases:
+                    scope.lost = set(before)
+                    self._branch(case.body, tests, scope)
+                    after |= scope.lost
+                scope.lost = after
 
     def _branch(self, body: Sequence[ast.stmt], tests: list[ast.expr], scope: _Scope) -> None:
         outer = scope.tests
@@ -196,6 +218,8 @@ class Flow:
                 self._assign(each, _below(lost, (str(index),)), scope, item)
             return
         self._derive(target, value, scope)
+        if lost and _is_extreme(target, value):
+            self._extremes.add(_place(target))
         if scope.tests:
             is_file = isinstance(target, ast.Subscript) and not isinstance(
                 _object(_place(target)[:1], scope), dict | list
@@ -254,8 +278,13 @@ class Flow:
 
     def _value(self, node: ast.AST | None, scope: _Scope, is_statement: bool = False) -> Lost:
         match node:
-            case None | ast.Lambda():
+            case None:
                 return set()
+            case ast.Lambda(arguments, body):
+                own = {each.arg for each in ast.walk(arguments) if isinstance(each, ast.arg)}
+                outer = {place for place in scope.lost if place[0] not in own and self.reads is None}
+                lost = self._value(body, _Scope(scope.code, scope.objects, outer)) if outer else set()
+                return {()} if lost else set()
             case ast.Attribute(_, name) if name in FORMS:
                 return set()
             case ast.Call():
@@ -284,9 +313,8 @@ class Flow:
         function = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
         with suppress(ValueError):
             function = inspect.unwrap(function)
-        code = getattr(function, "__code__", None)
-        if code and _statements_of(code) and code not in self._calls and len(self._calls) < DEPTH:
-            receiver = [owner] if owner and code.co_varnames[:1] == ("self",) else []
+        if self._can_enter(function):
+            receiver = [owner] if owner and function.__code__.co_varnames[:1] == ("self",) else []
             return self._enter(function, receiver if inspect.isroutine(callee) else [node.func], node, scope)
         outputs = [each.value for each in node.keywords if each.arg == "out"]
         if name in OUTPUTS and "IN_PLACE" not in ast.unparse(node):
@@ -297,7 +325,8 @@ class Flow:
         if owner and node.args and name in ("get", "pop", "setdefault"):
             source = ast.Subscript(owner, node.args[0])
         is_own_lost = bool(self._value(source, scope))
-        lost: Lost = {()} if inputs or is_own_lost else set()
+        used = [owner] if owner and name == "step" else [node.func, *given]  # a scheduler's step calls its functions
+        lost: Lost = {()} if inputs or is_own_lost or self._calls_back(used, scope) else set()
         if name in ACTIONS and (lost or scope.tests):
             raise _Reached
         if lost or scope.tests:
@@ -320,6 +349,19 @@ class Flow:
             self._set(output, set(), scope)
             self._change(output, lost, scope)
         return lost
+
+    def _can_enter(self, function: Any) -> bool:
+        code = getattr(function, "__code__", None)
+        return bool(code and _statements_of(code) and code not in self._calls and len(self._calls) < DEPTH)
+
+    def _calls_back(self, used: Iterable[ast.expr], scope: _Scope) -> bool:
+        """Return whether a library may get the lost value from the program's functions within the `used` objects."""
+        if not scope.lost or self.reads is not None:
+            return False
+        callbacks = {each for node in used for each in _callbacks(_object(_place(node), scope))}
+        call = ast.Call(ast.Constant(None), [], [])
+        plain = replace(scope, tests=[])
+        return any(self._enter(each, [], call, replace(plain)) for each in callbacks if self._can_enter(each))
 
     def _guard_files(self, node: ast.Call, inputs: list[ast.expr], scope: _Scope, is_statement: bool) -> None:
         """End the search if the lost value decides on a call that reads, moves or deletes a file, or writes a model."""
@@ -429,6 +471,18 @@ def is_run(value: Any) -> bool:
     return any(kind.__module__ == "hpcdist.sgd.loop.run" for kind in type(value).__mro__)
 
 
+def _callbacks(value: Any) -> Iterator[Any]:
+    """Yield the functions that a library runs for `value`: itself, the layers' `forward`, or those of a schedule."""
+    if is_module(value):
+        yield from forward_functions(value)
+    elif isinstance(value, partial):
+        yield from _callbacks(value.func)
+    elif inspect.isfunction(value) or inspect.ismethod(value):
+        yield inspect.unwrap(getattr(value, "__func__", value))
+    elif isinstance(functions := inspect.getattr_static(value, "lr_lambdas", None), list):
+        yield from (each for function in functions for each in _callbacks(function))
+
+
 def _below(lost: Lost, place: Place) -> Lost:
     """Return the part of `lost` that concerns `place`, relative to that."""
     return {each[len(place) :] for each in lost if each[: len(place)] == place[: len(each)]}
@@ -491,6 +545,12 @@ def _is_record(test: ast.expr, target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment under `test` keeps a best score, as in `if score > best: best = score`."""
     sides = ([each.left, *each.comparators] for each in ast.walk(test) if isinstance(each, ast.Compare))
     return any({ast.unparse(target), ast.unparse(value)} <= {*map(ast.unparse, each)} for each in sides)
+
+
+def _is_extreme(target: ast.expr, value: ast.expr) -> bool:
+    """Return whether an assignment keeps a best score, as in `best = max(best, score)`."""
+    is_choice = isinstance(value, ast.Call) and _name(value.func) in EXTREMES
+    return is_choice and _place(target) in filter(None, map(_place, ast.walk(value)))
 
 
 def _tests_for_root(test: ast.expr) -> bool:
@@ -570,6 +630,10 @@ def _statements_of(code: CodeType) -> list[ast.stmt]:
     tree = tree_of(code.co_filename)
     if code.co_name == "<module>":
         return tree.body
+    if code.co_name == "<lambda>":
+        functions = (each for each in ast.walk(tree) if isinstance(each, ast.Lambda))
+        on_line = (each for each in functions if each.lineno == code.co_firstlineno)
+        return [ast.copy_location(ast.Return(each.body), each) for each in on_line]
     for node in (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef) and each.name == code.co_name):
         if (node.decorator_list[0].lineno if node.decorator_list else node.lineno) == code.co_firstlineno:
             return node.body

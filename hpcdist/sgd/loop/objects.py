@@ -27,6 +27,7 @@ import xxhash
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.sgd.loop.flow import is_own_file
 from hpcdist.sgd.loop.frames import callers, locals_of, stored_names
+from hpcdist.sgd.loop.layers import is_module
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_unpickled
 from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
@@ -84,8 +85,7 @@ def items_of(value: Any) -> Iterable[tuple[Any, Any]] | None:
         return enumerate([*islice(value, ITEMS)])
     if isinstance(value, set):
         return ()
-    is_module = "torch" in sys.modules and isinstance(value, sys.modules["torch"].nn.Module)
-    return chain(value.named_parameters(), value.named_buffers()) if is_module else None
+    return chain(value.named_parameters(), value.named_buffers()) if is_module(value) else None
 
 
 def contains_arrays(value: Any, depth: int) -> bool:

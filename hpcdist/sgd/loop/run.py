@@ -183,11 +183,12 @@ class Run:
 
         The run reads the script's source to find the variables that need this line. A variable needs it if its value
         can reach a part, a written model or a branch that does more than log. So does one that chooses among models, or
-        chooses a file to load, copy or delete. Lists and sums that are only logged start anew. The check follows your
-        own functions and methods, but not lambdas, libraries or a second name for a list or a dict. It recognises a
-        library's logging calls by their names. It sees only a sample of a large array, and only those iterators that
-        the script passes to `next` and that draw from a container, a count or your own generator. Without source, as
-        under `python -c`, it refuses nothing.
+        chooses a file to load, copy or delete, and a maximum or a minimum that is read below the loop. Lists and sums
+        that are only logged start anew. The check follows your own functions, lambdas and methods, also a module's
+        `forward`, but not libraries or a second name for a list or a dict. It recognises a library's logging calls by
+        their names. It sees only a sample of a large array, and only those iterators that the script passes to `next`
+        and that draw from a container, a count or your own generator. Without source, as under `python -c`, it refuses
+        nothing.
 
         Example:
             best = run.restored("best", best)

@@ -155,7 +155,7 @@ class Script:
             if old != new
         )
 
-    def _other_loader(self, resume: Resume) -> Problems:
+    def _other_loader(self, resume: Resume, may_change_batch: bool = False) -> Problems:
         """Return a problem if the script has loaders, and none of them is like the one that the run was trained on."""
         if "loader" not in resume.own or not self._loaders:
             return {}
@@ -163,9 +163,10 @@ class Script:
         growth = self._comm.size / len(resume.shared["ranks"])
         sizes = {loader.samples for loader in self._loaders}
         has_size = stored.samples in sizes or any(_is_divided(stored.samples, size, growth) for size in sizes)
-        if stored in self._loaders or (resume.is_resized and has_size):  # each rank may have its own part of the data
+        loaders = {each._replace(batch=stored.batch) for each in self._loaders} if may_change_batch else self._loaders
+        if stored in loaders or (resume.is_resized and has_size):  # each rank may have its own part of the data
             return {}
-        has_shape = any(loader[:2] == stored[:2] for loader in self._loaders)
+        has_shape = any(loader[:2] == stored[:2] for loader in loaders)
         difference = "their values or their order differ" if has_shape else "no loader has that"
         return {f"the run had {stored}, and {difference}": "data"}
 
@@ -203,6 +204,12 @@ class Script:
         """Refuse if the script's data or its split is not that of the stored run."""
         if not resume.shared["in epoch"]:  # otherwise the loader itself is checked
             resume.check_subsets(self._subsets)
+            if found := unlisted(self._comm, self._other_loader(resume, may_change_batch=True), self._harmless):
+                self._fail(
+                    f"the script's data is not that of {resume.checkpoint.path}: {'; '.join(found)}. If a split has no "
+                    "seed, training and test samples would be mixed; seed it, and start anew. "
+                    + or_harmless("continue on the other data", found.values(), self._harmless)
+                )
         by_rank = self._comm.allgather(self._variables.other_arrays(resume.comparable_arrays(self._variables)))
         if names := [*dict.fromkeys(name for each in by_rank for name in each)]:
             text = (

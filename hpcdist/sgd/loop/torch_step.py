@@ -5,9 +5,11 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from itertools import chain
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
@@ -19,6 +21,8 @@ from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.layout import ArrayEntry
 from hpcdist.checkpoint.shards import WHOLE_SHAPE
 from hpcdist.checkpoint.state_dicts import inner
+from hpcdist.sgd.loop.frames import callers, stored_names
+from hpcdist.sgd.loop.layers import Attribute, attributes_in, forward_pass
 from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.private_names import has_private_names
@@ -27,11 +31,12 @@ from hpcdist.sgd.loop.torch_parts import Module, Scheduler, filled, is_sharded, 
 APPLIED = "_hpcdist_applied"  # an attribute of a gradient: its version when an optimizer last used it
 BUCKETS = "rebuilt_per_bucket_param_indices"  # in DDP's logging data
 RATES_OF_SCHEDULERS = ("base_lrs", "max_lrs", "_last_lr")
+NUMBERS = (int, float, np.float64)
 ZEROS = "zeros"  # stands for a gradient whose values no longer matter; unlike None, it lets the parameter decay
 
 
 class StepState(Part):
-    """The gradients that no optimizer has applied yet, the layers' modes and floats, `requires_grad`, DDP's buckets.
+    """The gradients that no optimizer has applied yet, the layers' modes and settings, `requires_grad`, DDP's buckets.
 
     Args:
         parts: The run's other parts.
@@ -72,7 +77,7 @@ class StepState(Part):
         }
         self._stored_settings: dict[str, list[float]] = {}
         self._scripts_flags: dict[str, bool] = {}  # `requires_grad` when the loop began
-        self._scripts_numbers: dict[str, float] | None = None  # the layers' attributes at that time
+        self._scripts_attributes: dict[str, Any] | None = None  # of the layers, at that time
         self.unfrozen: list[str] = []
         self.reads_ahead = False
         self.updates = 0
@@ -153,26 +158,36 @@ class StepState(Part):
         }
         return layers | {f"{name} as given": part.given for name, part in self._modules.items()}
 
-    def _numbers(self) -> Iterator[tuple[str, torch.nn.Module, str, float]]:
-        """Yield the path, the layer, the name and the value of each public attribute that is a number."""
-        for part_name, part in self._modules.items():
-            for path, layer in part.plain.named_modules(None, part_name):
-                for name, value in vars(layer).items():
-                    if isinstance(value, int | float) and type(value) is not bool and not name.startswith("_"):
-                        yield f"{path}.{name}", layer, name, value
+    def _plain_attributes(self) -> Iterator[tuple[str, Module, Attribute]]:
+        """Yield the path, the part and the place of each attribute of the layers that is a number, a text or None."""
+        for name, part in self._modules.items():
+            for path, attribute in attributes_in(part.plain, name):
+                if isinstance(attribute.value, int | float | str | None) and attribute.names:
+                    yield path, part, attribute
 
     def _note_scripts_values(self) -> None:
         self._scripts_flags = self._scripts_flags or self._flags()
-        if self._scripts_numbers is None:
-            self._scripts_numbers = {path: value for path, _, _, value in self._numbers()}
+        if self._scripts_attributes is None:
+            self._scripts_attributes = {path: each.value for path, _, each in self._plain_attributes()}
 
-    def _changed_floats(self) -> dict[str, float]:
-        """Return the floats that the loop has changed, such as dropout rates. An integer may describe a lost cache."""
+    def _changed_attributes(self) -> dict[str, Any]:
+        """Return the layers' changed floats and counters, and the other settings that the loop has assigned itself.
+
+        Any other integer or flag may describe something that a resume loses, such as a cache.
+        """
         changed = {}
-        for path, _, _, value in self._numbers():
-            first = (self._scripts_numbers or {}).get(path, value)
-            if value != first and {type(value), type(first)} != {int}:
-                changed[path] = value if isinstance(value, int) else float(value)
+        pass_of = cache(forward_pass)
+        for path, part, attribute in self._plain_attributes():
+            value = attribute.value
+            first = (self._scripts_attributes or {}).get(path, value)
+            if value == first or type(value) not in (*NUMBERS, bool, str, type(None)):
+                continue
+            forward = pass_of(part.plain)
+            is_number = not attribute.names[1:] and all(type(each) in NUMBERS for each in (value, first))
+            is_cached = {type(value), type(first)} == {int} and attribute.key not in forward.counters
+            is_assigned = any(attribute.key in stored_names(frame.f_code, 0) for frame in callers())
+            if (is_number and not (is_cached or attribute.is_item)) or (is_assigned and forward.is_setting(attribute)):
+                changed[path] = float(value) if isinstance(value, float) else value
         return changed
 
     # --- saving and restoring ---
@@ -208,7 +223,7 @@ class StepState(Part):
             "requires grad": {
                 name: flag for name, flag in self._flags().items() if flag != self._scripts_flags.get(name, flag)
             },
-            **({"floats": floats} if (floats := self._changed_floats()) else {}),
+            **({"attributes": attributes} if (attributes := self._changed_attributes()) else {}),
             "buckets": [self._buckets.get(index) for index in range(len(self._wrappers))],
             "broadcasts buffers": [ddp.require_forward_param_sync for ddp in self._wrappers],
         }
@@ -238,10 +253,10 @@ class StepState(Part):
         self._note_scripts_values()
         if "requires grad" in state:
             self._restore_flags(state["requires grad"])
-        floats = state.get("floats", {})
-        for path, layer, name, _ in [*self._numbers()]:
-            if path in floats:
-                vars(layer)[name] = floats[path]
+        attributes = state.get("attributes", {})
+        for path, _, attribute in [*self._plain_attributes()]:
+            if path in attributes:
+                attribute.holder[attribute.key] = attributes[path]
         for ddp, broadcasts in zip(self._wrappers, state["broadcasts buffers"], strict=False):
             ddp.require_forward_param_sync = broadcasts
             if ddp.find_unused_parameters and not broadcasts:

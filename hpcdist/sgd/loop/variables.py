@@ -408,7 +408,11 @@ class Variables:
         keys = (key for key, digest in self.array_samples().items() if stored.get(key, digest) != digest)
         names = (key.removesuffix(UNPICKLED) for key in keys)
         unlisted = (name for name in names if not self.is_harmless(name))
-        return {name: self._blocks(self._loops[0], name, {(*name.split("."),)}) for name in unlisted}
+        return {name: self.matters(name) for name in unlisted}
+
+    def matters(self, name: str) -> bool:
+        """Return whether a variable of the outer loop, or a place within it such as "a.b", can change a result."""
+        return self._blocks(self._loops[0], name, {(*name.split("."),)})
 
     def is_harmless(self, name: str) -> bool:
         """Return whether the program has listed a variable, or the object whose attribute it is."""
@@ -426,6 +430,7 @@ class Variables:
             is_saved = partial(is_saved_in, ids=self._saved)
             flow = Flow(frames, is_saved, loop.code, loop.line, places, contains_arrays(value, DEPTH), skips_loop)
             flow.tiles = _tiles(views)
+            flow.is_outer = not loop.is_inner
             self._verdicts[question] = flow.matters()
             self._companions |= flow.companions if self._verdicts[question] else set()
         return self._verdicts[question] or (not skips_loop and name.rpartition(".")[2] in self._companions)

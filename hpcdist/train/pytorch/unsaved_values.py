@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hpcdist.util.user_code import forward_methods
+
 KINDS = int, float, Tensor
 LATE_STEP = 10**6  # after any warm-up
 
@@ -84,10 +86,8 @@ def _places(module: nn.Module) -> Iterator[tuple[str, Any, Any]]:
 
 @cache
 def _changed_by_forward(kind: type[nn.Module]) -> set[str]:
-    """Return the names of the attributes that the method `forward` assigns, or whose items it may assign."""
-    if not inspect.isfunction(forward := inspect.unwrap(kind.forward)):
-        return set()
-    instructions = [*dis.get_instructions(forward)]
+    """Return the names of the attributes that the forward pass assigns, or whose items it may assign."""
+    instructions = [each for function in forward_methods(kind) for each in dis.get_instructions(function)]
     assigning = {each.positions and each.positions.lineno for each in instructions if each.opname == "STORE_SUBSCR"}
     on_those_lines = (each for each in instructions if each.positions and each.positions.lineno in assigning)
     containers = {each.argval for each in on_those_lines if each.opname == "LOAD_ATTR"}

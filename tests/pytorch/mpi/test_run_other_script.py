@@ -104,6 +104,15 @@ def test_a_finished_run_is_not_the_result_of_another_loader(shared, edit):
     assert finished(fit, shared, **edit, harmless=["data"]) == finished(fit, shared) == expected
 
 
+@pytest.mark.parametrize("edit", [{"samples": 12}, {"slope": 3}])
+def test_a_finished_run_is_extended_only_on_its_data(shared, edit):
+    finished(fit, shared)
+    with pytest.raises(ArgumentError, match="the script's data is not that of"):
+        finished(fit, shared, **edit, epochs=3)
+    first = finished(fit, shared, batch=2, epochs=3)
+    assert finished(fit, shared, **edit, epochs=4, harmless=["data"]) != first
+
+
 @pytest.mark.mpi(min_size=2)
 def test_on_more_ranks_a_schedule_of_fewer_steps_has_finished_but_cannot_continue(shared):
     if COMM.rank == 0:

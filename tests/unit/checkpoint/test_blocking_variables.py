@@ -135,6 +135,40 @@ def test_what_a_branch_assigns_is_kept_if_it_may_be_read_later(tmp_path, each, a
     assert blocking(tmp_path, each, after=after) == expected
 
 
+@pytest.mark.parametrize(
+    ("each", "after", "expected"),
+    [
+        ("best = max(best, score)", "json.dump({'best': best}, file)", {"best"}),
+        ("best = np.maximum(score, best)", "print(best)", {"best"}),
+        ("best = max(best, score); print(best)", "print(score)", set()),
+        ("best += max(score, 0)", "print(best)", set()),
+    ],
+)
+def test_a_best_score_that_is_reported_below_the_loop_blocks(tmp_path, each, after, expected):
+    assert blocking(tmp_path, each, after=after) == expected
+
+
+@pytest.mark.parametrize(
+    ("above", "rate"),
+    [
+        ("rate = lambda: 1 / best", "rate()"),
+        ("", "sum(map(lambda each: each / best, [1]))"),
+        ("def rate(each): return each / best", "sum(map(rate, [1]))"),
+        ("import functools\ndef rate(each): return each / best\nbound = functools.partial(rate, 1)", "bound()"),
+    ],
+)
+@pytest.mark.parametrize("reaches_weights", [True, False])
+def test_a_variable_that_a_callback_reads_blocks_if_it_reaches_the_weights(tmp_path, above, rate, reaches_weights):
+    use = f"w -= {rate}" if reaches_weights else f"print({rate})"
+    assert blocking(tmp_path, f"best += 1; {use}", above=above) == ({"best"} if reaches_weights else set())
+
+
+@pytest.mark.parametrize("function", ["lambda best: best", "logged"])
+def test_a_callback_that_does_not_return_the_variable_does_not_block(tmp_path, function):
+    above = "def logged(each):\n    scores.append(each); print(best)\n    return each"
+    assert not blocking(tmp_path, f"best += 1; w -= sum(map({function}, [1]))", above=above)
+
+
 def test_a_buffer_that_is_resized_and_overwritten_does_not_block(tmp_path):
     assert not blocking(tmp_path, "scratch[0] = score", after="scratch.resize_(3).fill_(1); w += scratch")
 
