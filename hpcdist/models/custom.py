@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Mapping
+from contextlib import suppress
 from typing import Any, Protocol
 
 import numpy as np
 
-from hpcdist.device.transfers import on_host
+from hpcdist.device.transfers import like, on_host
 from hpcdist.errors import SettingError
 from hpcdist.kernels.bucket import Bucket
 from hpcdist.models.layers import Arrays, NameCallback
@@ -16,12 +17,17 @@ from hpcdist.models.model import Model, Number, ignore_name
 from hpcdist.optim.layers import guessed_output_axis, views
 from hpcdist.util.recorder import HANDING_OVER, RECORDER
 
+UNSAVED_STATE = (
+    "the model's predictions depend on values that loss_and_gradients changes and a checkpoint would lack, such as a "
+    "running mean; compute them from the batch or before training, or train in your own loop with hpcdist.Run"
+)
+
 
 class ArrayModel(Protocol):
     """The interface of a model for `hpcdist train --model FILE.py:FUNCTION` that is not a `torch.nn.Module`.
 
     A classifier may also have the method `predict(weights, x)`, which returns one score per sample and class. It is
-    used for the test accuracy and for `--metric`.
+    used for the test accuracy and for `--metric`. Only the parameters are saved, so the model must keep no other state.
 
     Attributes:
         parameters: The initial value of each parameter, by name.
@@ -58,6 +64,22 @@ class CustomModel(Model):
         if not (predict := getattr(self._model, "predict", None)):
             raise SettingError("--metric FILE.py:FUNCTION needs a model with the method predict(weights, x)")
         return predict(views(parameters, self.shapes), x)
+
+    def find_objections(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> None:
+        """Object if computing a gradient changes the model's predictions, as a running mean does."""
+        if not (predict := getattr(self._model, "predict", None)):
+            return
+        noise = np.random.default_rng(0).uniform(0, 0.1, parameters.size).astype(parameters.dtype)
+        weights = views(parameters + like(parameters, noise), self.shapes)  # zeros would hide any state
+
+        def predictions() -> bytes:
+            return np.asarray(on_host(predict(weights, x.copy()))).tobytes()
+
+        with suppress(Exception), np.errstate(all="ignore"):  # then nothing is certain
+            before = predictions()
+            self._model.loss_and_gradients(weights, x.copy(), y.copy())
+            if before != predictions() == predictions():
+                self.objections = [UNSAVED_STATE]
 
     def loss(self, parameters: np.ndarray, x: np.ndarray, y: np.ndarray) -> tuple[Number, Number]:
         """Return the sum of a batch's losses and its number of correct predictions, which is NaN without `predict`."""

@@ -111,3 +111,13 @@ def test_the_timeline_shows_the_pieces_as_one_message(algorithm, monkeypatch):
         scatter_reduce(limited, buffer)
         all_gather(limited, buffer)
         assert_messages_of_schedule(timeline(), algorithm, buffer.size, has_steps=algorithm == "ring")
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(("dtype", "other"), [("f8", "int64"), ("f2", "bfloat16")])
+def test_a_phase_refuses_a_message_of_another_dtype(dtype, other):
+    pair = COMM.Split(COMM.rank < 2)
+    if COMM.rank < 2:
+        with pytest.raises(ArgumentError, match=f"must pass the same dtype, but .*rank 1 has {other}"):
+            explicit.ring_scatter_reduce(pair, np.ones(4, other if COMM.rank else dtype))
+    pair.Free()

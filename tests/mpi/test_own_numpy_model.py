@@ -27,6 +27,39 @@ class Line:
 def model(sample_shape):
     return Line(*sample_shape)
 
+class Cached(Line):
+    def loss_and_gradients(self, weights, x, y):
+        self.latest = x
+        return super().loss_and_gradients(weights, x, y)
+
+    def predict(self, weights, x):
+        return x @ weights["w"] + weights["b"]
+
+class Centred(Cached):
+    mean = 0
+
+    def loss_and_gradients(self, weights, x, y):
+        self.mean = 0.9 * self.mean + 0.1 * x.mean(0)
+        return super().loss_and_gradients(weights, x - x.mean(0), y)
+
+    def predict(self, weights, x):
+        return super().predict(weights, x - self.mean)
+
+class Sampling(Cached):
+    def predict(self, weights, x):
+        return super().predict(weights, x) + np.random.randn(len(x))
+
+def cached():
+    return Cached(4)
+
+def sampling():
+    return Sampling(4)
+
+def centred():
+    model = Centred(4)
+    model.parameters["w"][:] = 0
+    return model
+
 def data():
     x = np.random.randn(1000, 4).astype(np.float32)
     return [(each, each.sum() + 1) for each in x]
@@ -65,6 +98,12 @@ def own(shared):
     return {"model": f"{shared}/own.py:model", "data": f"{shared}/own.py:data"}
 
 
+@pytest.mark.parametrize("model", ["cached", "sampling"])
+def test_a_cache_and_random_predictions_are_no_unsaved_state(shared, own, model):
+    log = train(shared / "run", **own | {"model": f"{shared}/own.py:{model}"})
+    assert losses(log) == losses(train(shared / "plain", **own))
+
+
 def test_regression_matches_a_single_rank_and_resumes_only_if_the_code_is_named(shared, own):
     log = train(shared / "whole", epochs=4, checkpoint_every=10, keep=9, figure=True, **own)
     assert log[-1].test_loss < log[0].loss / 20
@@ -80,6 +119,7 @@ def test_regression_matches_a_single_rank_and_resumes_only_if_the_code_is_named(
     [
         ("model", "missing", "has no function 'missing'"),
         ("model", "broken", r"own.py, line \d+: ZeroDivisionError"),
+        ("model", "centred", "predictions depend on values that loss_and_gradients changes"),
         ("model", "number", "must return a torch.nn.Module, or an object with"),
         ("model", "too_wide", r"fails on the samples of .*, of shape \[4\]: .*line \d+"),
         pytest.param(

@@ -71,6 +71,19 @@ def test_a_sum_of_each_rank_beside_equal_weights_draws_only_a_warning(shared, ca
     assert "drifted apart in total" in text
 
 
+def test_a_bias_whose_gradient_is_not_reduced_is_refused(shared):
+    w, b = np.zeros(3), np.zeros(3)
+    run = Run(shared, w=w, b=b)
+
+    def train(w, b):
+        for _ in run.enumerate(range(3)):
+            w -= COMM.allreduce(own())
+            b -= own() + 1
+
+    with pytest.raises(ArgumentError, match="drifted apart in b"):
+        train(w, b)
+
+
 def test_one_differing_array_among_the_parameters_is_refused(shared, caplog):
     params = {"w": np.zeros(3), "b": np.zeros(3)}
     with pytest.raises(ArgumentError, match="such as params/b"):

@@ -29,6 +29,9 @@ def data():
     flipped = [(x, 1 - y) for x, y in samples(31)]  # the more the model learns, the worse it does on these
     return {"train": samples(300), "validation": flipped, "test": samples(17)}
 
+def separable():
+    return samples(400), samples(17)
+
 def prices():
     return [(x, 3 * x[0] - x[1]) for x in np.random.randn(500, 4)]
 
@@ -43,6 +46,15 @@ def noisy():
 def errors(outputs, targets):
     assert len(outputs) in (31, 17)
     return (outputs.argmax(1) != targets).sum()
+
+def hits(outputs, targets):
+    return len(targets) - errors(outputs, targets)
+
+def distance(outputs, targets):
+    return abs(outputs[:, 0] - targets).mean()
+
+def steady(outputs, targets):
+    return -outputs.max(1).mean()
 
 def count(outputs, targets):
     return len(targets)
@@ -80,14 +92,36 @@ def test_the_best_checkpoint_has_the_lowest_validation_loss(shared, own, run):
     assert f"test loss {first['test_loss']:.4f}" in text
 
 
-@pytest.mark.parametrize(("minimize", "choose"), [(False, max), (True, min)])
-def test_a_metric_sees_the_whole_set_and_selects_the_best_checkpoint(shared, own, minimize, choose):
-    settings = {"epochs": 3, "minimize": minimize, "learning_rate": 0.003, **own(metric="errors")}
+@pytest.mark.parametrize(("metric", "choose"), [("hits", max), ("errors", min)])
+def test_a_metric_sees_the_whole_set_and_selects_the_best_checkpoint(shared, own, metric, choose):
+    def share(accuracy):
+        return accuracy if metric == "hits" else 1 - accuracy
+
+    settings = {"epochs": 3, "minimize": choose is min, "learning_rate": 0.003, **own(metric=metric)}
     log = [row for row in train(shared / "all", **settings) if row.scores]
-    assert [row.validation_metric for row in log] == [round(31 * (1 - row.validation_accuracy)) for row in log]
-    assert [row.test_metric for row in log] == [round(17 * (1 - row.test_accuracy)) for row in log]
+    assert [row.validation_metric for row in log] == [round(31 * share(row.validation_accuracy)) for row in log]
+    assert [row.test_metric for row in log] == [round(17 * share(row.test_accuracy)) for row in log]
     assert len({row.validation_metric for row in log}) > 1
     assert steps_in(shared / "all" / "best") == [choose(log, key=lambda row: row.validation_metric).step]
+
+
+@pytest.mark.parametrize(("metric", "others"), [("errors", {}), ("distance", {"data": "prices"})])
+def test_an_error_is_not_maximized(shared, own, metric, others):
+    settings = {"epochs": 3, "learning_rate": 0.003, **own(metric=metric, **others)}
+    settings |= {"validation": 0.2} if others else {}
+    with pytest.raises(AgreedError, match=r"is \S+ for a perfect model.*add --minimize.*is saved"):
+        train(shared, **settings)
+    log = [row for row in train(shared, resume="auto", minimize=True, **settings) if row.scores]
+    assert summary(shared)["best"]["criterion"].startswith("lowest")
+    assert log[-1].step == summary(shared)["steps"]
+
+
+def test_a_metric_may_follow_the_loss_if_a_perfect_model_does_not_lower_it(shared, own):
+    log = [
+        row for row in train(shared, epochs=3, validation=0.2, **own(metric="steady", data="separable")) if row.scores
+    ]
+    assert log[-1].validation_metric < log[0].validation_metric
+    assert log[-1].validation_loss < log[0].validation_loss
 
 
 def test_the_best_checkpoint_outlasts_a_kill_and_a_resume(shared, own):

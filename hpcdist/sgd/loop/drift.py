@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import gc
 import json
 import re
@@ -13,6 +14,8 @@ from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.checkpoint.shards import PIPELINES
 from hpcdist.checkpoint.state_dicts import OUTLINE
+from hpcdist.sgd.loop.flow import nodes_of, object_of
+from hpcdist.sgd.loop.frames import running_frames
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.optimizer import DistributedOptimizer
@@ -64,8 +67,9 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     """Name the parts whose weights differ, unless they are a pipeline's stages.
 
     A plain array could also be a rank's own sum or hidden state. It counts as the model if a PyTorch optimizer trains
-    it. Without a module or a `DistributedOptimizer`, it also does if its name says so, it has differed from the start,
-    or all other arrays differ too.
+    it, or the program only subtracts from it, as in `b -= rate * gradient`. Without a module or a
+    `DistributedOptimizer`, it also does if its name says so, it has differed from the start, or all other arrays
+    differ too.
     """
     arrays, differing, at_start, constant, unlike = comparison
     if not differing - {OUTLINE}:
@@ -89,6 +93,7 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     groups = (group for part in parts.values() for group in getattr(part.given, "param_groups", ()))
     trained = {memory_of(parameter) for group in groups for parameter in group["params"]}
     models |= {owners[path] for path in drifted if is_tensor(arrays[path]) and memory_of(arrays[path]) in trained}
+    models |= {owners[path] for path in drifted if _is_descending(parts[owners[path]].given)}
     examples = {owners[path]: path for path in reversed(drifted)}
     listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
     cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE
@@ -97,6 +102,17 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
         f"ensemble, add this to the arguments of Run:\n    may_differ={json.dumps(sorted({*may_differ, *examples}))}",
         sorted(models & examples.keys()),
     )
+
+
+def _is_descending(part: Any) -> bool:
+    """Return whether the running functions change a part with `-=` in a loop, and in no other way there."""
+    are_subtractions = []
+    for code, variables in running_frames().items():
+        for node in (each for loop in nodes_of(code) if isinstance(loop, ast.For) for each in ast.walk(loop)):
+            targets = [node.target] if isinstance(node, ast.AugAssign) else getattr(node, "targets", [])
+            if any(object_of(each, code, variables) is part for each in targets):
+                are_subtractions.append(isinstance(getattr(node, "op", None), ast.Sub))
+    return bool(are_subtractions) and all(are_subtractions)
 
 
 def _has_pipeline() -> bool:

@@ -42,7 +42,23 @@ LOGGING = re.compile(
 SCALARS = {"item", "float", "int", "len", "str", "format"}
 ADDING = {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
 OVERWRITING = {"clear", "fill", "fill_", "zero_", "copy_", "set", "normal_", "uniform_", "seed", "manual_seed"}
+OVERWRITING |= {"fit", "fit_transform"}
 OUTPUTS = {"copyto": 0, "Recv": 0, "Allreduce": 1, "Reduce": 1, "Allgather": 1, "Gather": 1, "Scatter": 1}  # positions
+CONVERSIONS = {
+    "tolist",
+    "list",
+    "dict",
+    "items",
+    "numpy",
+    "cpu",
+    "detach",
+    "get",
+    "asarray",
+    "astype",
+    "reshape",
+    "ravel",
+}
+LOOPS = "epochs", "enumerate"
 EXTREMES = {"max", "min", "maximum", "minimum", "fmax", "fmin"}
 FORMS = {"shape", "dtype", "ndim", "device"}
 DEPTH = 5  # of calls, and of the keys below a variable
@@ -85,6 +101,7 @@ class Flow:
         reads: If `places` are variables that do not exist yet, this collects those that may be read while unassigned.
         companions: The names that a branch on the value assigns together with it.
         counting_loop: The `for` statement that assigns the value in each pass, if it is a count.
+        is_like_weights: Whether it has the shape of a part's array, as an average does. Any file may then be a model.
         is_outer: Whether the loop is the outer one, so that the code below it reports the run's results.
         tiles: For an array, the views that cover it. Once all of them are overwritten, so is the array.
     """
@@ -99,6 +116,7 @@ class Flow:
     reads: set[str] | None = None
     companions: set[str] = field(default_factory=set)
     counting_loop: ast.For | None = None
+    is_like_weights: bool = False
     is_outer: bool = False
     tiles: Mapping[Place, Lost] = field(default_factory=dict)
 
@@ -172,7 +190,7 @@ class Flow:
                 lost = {()} if self._value(items, scope) else set()
                 names = {each.id for each in ast.walk(target) if isinstance(each, ast.Name)}
                 sources = [_place(each) for each in ast.walk(items)]
-                if not any(place[1:] and place[-1] in ("epochs", "enumerate") for place in sources):
+                if not any(place[1:] and place[-1] in LOOPS for place in sources):
                     scope.keys |= names
                     scope.members |= names if any(self._is_in_part(place, scope) for place in sources) else set()
                     self._derive(target, items, scope)
@@ -220,10 +238,10 @@ class Flow:
         self._derive(target, value, scope)
         if lost and _is_extreme(target, value):
             self._extremes.add(_place(target))
+        is_file = isinstance(target, ast.Subscript) and not isinstance(_object(_place(target)[:1], scope), dict | list)
+        if is_file and self.is_like_weights and self._is_lost_array(value, scope) and _is_opened(target, scope):
+            raise _Reached
         if scope.tests:
-            is_file = isinstance(target, ast.Subscript) and not isinstance(
-                _object(_place(target)[:1], scope), dict | list
-            )
             if (is_file and self._has_weights(value, scope)) or any(
                 _is_record(test, target, value) for test in scope.tests
             ):
@@ -273,6 +291,15 @@ class Flow:
             is_from_part = place[0] in scope.derived or self._is_in_part(place, scope)
             return is_from_part and not _is_scalars(_object(place, scope))
         return any(self._has_weights(child, scope) for child in ast.iter_child_nodes(node))
+
+    def _is_lost_array(self, node: ast.AST, scope: _Scope) -> bool:
+        """Return whether an expression has the lost value as a whole, and not only a number such as its norm."""
+        if isinstance(node, ast.Call):
+            is_conversion = _name(node.func) in CONVERSIONS
+            return is_conversion and any(self._is_lost_array(each, scope) for each in ast.iter_child_nodes(node))
+        if place := _place(node):
+            return bool(_below(scope.lost, place))
+        return any(self._is_lost_array(each, scope) for each in ast.iter_child_nodes(node))
 
     # --- expressions ---
 
@@ -377,6 +404,9 @@ class Flow:
         is_file = TERMINALS.isdisjoint(place)
         if self.skips_loop and inputs and is_writer and is_file:  # the finished run's log would be lost
             raise _Reached
+        is_dump = name in ("savetxt", "dump", "safe_dump", "to_csv", "writerow", "writerows")
+        if self.is_like_weights and is_dump and any(self._is_lost_array(each, scope) for each in inputs):
+            raise _Reached
         if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
             names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]
             is_name_lost = (names and has_weights) or any(isinstance(each, ast.JoinedStr) for each in inputs)
@@ -400,7 +430,9 @@ class Flow:
         shared = {place for place in scope.lost if is_shared and place[0] not in own}
         objects = {**function.__globals__, **{name: scope.objects.get(name) for name in code.co_freevars}}
         objects |= dict.fromkeys(own) | {name: _object(_place(each), scope) for name, each in arguments.items()}
-        inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=scope.tests)
+        is_lost_choice = not cells and _place(node.func) in self.places & scope.lost and not receiver
+        tests = [*scope.tests, node.func] if is_lost_choice else scope.tests  # another function might have been called
+        inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=tests)
         inner.lost |= {(name, *keys) for name, each in arguments.items() for keys in self._value(each, scope)}
         inner.lost |= {(name,) for name in cells}
         inner.derived |= {name for name, each in arguments.items() if self._has_weights(each, scope)}
@@ -547,6 +579,12 @@ def _is_record(test: ast.expr, target: ast.expr, value: ast.expr) -> bool:
     return any({ast.unparse(target), ast.unparse(value)} <= {*map(ast.unparse, each)} for each in sides)
 
 
+def _is_opened(target: ast.expr, scope: _Scope) -> bool:
+    """Return whether `target` is an entry of a variable that a `with` statement assigns, such as an HDF5 file."""
+    items = (each.optional_vars for each in nodes_of(scope.code) if isinstance(each, ast.withitem))
+    return _place(target)[:1] in {_place(each) for each in items if each}
+
+
 def _is_extreme(target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment keeps a best score, as in `best = max(best, score)`."""
     is_choice = isinstance(value, ast.Call) and _name(value.func) in EXTREMES
@@ -593,7 +631,8 @@ def _is_assigned(code: CodeType, name: str) -> bool:
 def drawn_with_next(file: str) -> set[str]:
     """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`.
 
-    One that is built from `run.step` is left out, because the script positions it.
+    That includes those that it zips with a run's loop. One that is built from `run.step` is left out, because the
+    script positions it.
     """
     names: set[str] = set()
     positioned: set[str] = set()
@@ -601,9 +640,15 @@ def drawn_with_next(file: str) -> set[str]:
         match node:
             case ast.Call(ast.Name("next"), [iterator, *_]) | ast.Attribute(iterator, "__next__" | "send"):
                 names.update(_place(iterator)[-1:])
+            case ast.Call(ast.Name("zip"), iterators) if any(map(_is_loop_of_run, iterators)):
+                names.update(name for each in iterators for name in _place(each)[-1:])
             case ast.Assign(targets, value) if _reads_position(value, positioned):
                 positioned.update(name for each in targets for name in _place(each)[-1:])
     return names - positioned
+
+
+def _is_loop_of_run(node: ast.expr) -> bool:
+    return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in LOOPS
 
 
 def _reads_position(value: ast.expr, positioned: Collection[str]) -> bool:

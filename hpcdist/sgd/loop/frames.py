@@ -39,6 +39,27 @@ def iterates_directly(frame: FrameType) -> bool:
     return False
 
 
+class Deliveries:
+    """Counts the batches that the body of the inner loop receives, as changes of its `for` statement's variables."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._latest: list[int] = []
+
+    def count(self) -> int:
+        """Look at the variables, and return how often they have changed."""
+        frames = (each for each in callers() if not each.f_code.co_flags & inspect.CO_GENERATOR)
+        for frame in frames:
+            if loop := loop_at(frame.f_code, frame.f_lineno):
+                variables = variables_of(frame)
+                names = (each.id for each in ast.walk(loop.target) if isinstance(each, ast.Name))
+                present = [id(variables[name]) for name in names if name in variables]
+                self._count += present != self._latest
+                self._latest = present
+                break
+        return self._count
+
+
 def variables_of(frame: FrameType) -> dict[str, Any]:
     """Return the variables that a frame can see."""
     return {**frame.f_globals, **locals_of(frame)}

@@ -117,7 +117,7 @@ def pasted_lines(name: str, place: str, code: CodeType) -> int:
 def remedy(places: Mapping[VariableKey, str], unbound: Collection[str], unsaveable: Iterable[VariableKey] = ()) -> str:
     """Return the lines to paste for these variables, given the place of each one's loop."""
     lines: dict[str, list[str]] = {}
-    missing = [key.name for key in unsaveable]
+    missing = [*dict.fromkeys(key.name for key in unsaveable)]
     for key, place in sorted(places.items(), key=lambda item: -int(item[1].split()[1])):  # a paste moves later lines
         if key.name not in missing:
             run = call[1] if (call := LOOP_CALL.search(place)) else "run"

@@ -6,7 +6,6 @@ import gc
 import inspect
 import itertools
 import math
-import random
 import sys
 import weakref
 from argparse import Namespace
@@ -89,10 +88,22 @@ def items_of(value: Any) -> Iterable[tuple[Any, Any]] | None:
 
 
 def contains_arrays(value: Any, depth: int) -> bool:
-    """Return whether `value` is an array of several elements, or has one within `depth` containers."""
+    """Return whether `value` is an estimator, or has any `shapes_in` it."""
+    return is_estimator(value) or any(shapes_in(value, depth))
+
+
+def shapes_in(value: Any, depth: int) -> Iterator[tuple[int, ...]]:
+    """Yield the shape of each array of several elements within `depth` containers."""
     if is_array(value):
-        return math.prod(value.shape) > 1
-    return bool(depth) and any(contains_arrays(item, depth - 1) for _, item in items_of(value) or ())
+        yield from [tuple(value.shape)] if math.prod(value.shape) > 1 else ()
+    elif depth:
+        for _, item in items_of(value) or ():
+            yield from shapes_in(item, depth - 1)
+
+
+def is_estimator(value: Any) -> bool:
+    """Return whether `value` learns in steps and keeps the result in its attributes, as those of scikit-learn do."""
+    return hasattr(type(value), "partial_fit") and has_attributes(value)
 
 
 def is_saved_in(value: Any, ids: set[int]) -> bool:
@@ -199,18 +210,6 @@ def memory_of(array: Any) -> int:
         return array.untyped_storage().data_ptr()
     except (RuntimeError, ValueError, NotImplementedError):  # it has no memory of its own
         return id(array)
-
-
-def generator_state(value: Any) -> bytes | None:
-    """Return the state of a generator of random numbers, or None for any other object."""
-    if isinstance(value, np.random.Generator):
-        return repr(value.bit_generator.state).encode()
-    if isinstance(value, np.random.RandomState):
-        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()
-    if type(value) is random.Random:
-        return repr(value.getstate()).encode()
-    is_torch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
-    return value.get_state().numpy().tobytes() if is_torch else None
 
 
 def reachable(parts: Iterable[object]) -> set[int]:

@@ -5,6 +5,7 @@ Data workers import this module, so it must not import MPI.
 
 from __future__ import annotations
 
+import pickle
 import random
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -34,6 +35,18 @@ def is_generator(value: object) -> bool:
     return is_torch or isinstance(value, random.Random | np.random.Generator | np.random.RandomState)
 
 
+def generator_state(value: Any) -> bytes | None:
+    """Return the state of a generator of random numbers, or None for any other object."""
+    if isinstance(value, np.random.Generator):
+        return repr(value.bit_generator.state).encode()
+    if isinstance(value, np.random.RandomState):
+        return repr(value.get_state()[2:]).encode() + value.get_state()[1].tobytes()
+    if type(value) is random.Random:
+        return repr(value.getstate()).encode()
+    is_torch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+    return value.get_state().numpy().tobytes() if is_torch else None
+
+
 class Seeds:
     """Seeds the global generators and the program's own.
 
@@ -45,6 +58,7 @@ class Seeds:
 
     Attributes:
         bases: The base seed of each generator by name.
+        of_epoch: Those that replace them in this epoch, because the program has seeded its generators again.
     """
 
     def __init__(self, generators: Mapping[str, Any], stored: Mapping[str, int]) -> None:
@@ -54,12 +68,14 @@ class Seeds:
             "random": _base_of(random),
             "numpy": _base_of(np.random),
             "torch": mixed(torch.initial_seed(), of_gpu) if torch else 0,
-            "cupy": mixed(*(int(generator._rk_seed) for generator in _cupy_generators())),
+            "cupy": _cupy_base(),
             UNSEEDED: int(not stored and bool(torch and torch.initial_seed() >> 32)),
             **stored,
         }
         self._torch_base = self.bases["torch"]
         self._torch_seed = 0
+        self.of_epoch: dict[str, int] = {}
+        self._states: dict[str, int] = {}  # when the epoch began
         self._own: dict[str, tuple[str, int, Any]] = {}
         _of_batches.clear()
         for name, generator in generators.items():
@@ -88,22 +104,44 @@ class Seeds:
     def begin_epoch(self, epoch: int) -> None:
         """Seed all generators for the code above the inner loop."""
         self._torch_base = self.bases["torch"]
+        self.of_epoch = {}
         self.apply("epoch", epoch)
+        self._states = self._present_states()
 
-    def follow_program(self) -> None:
-        """Derive the rest of the epoch from the program's seed, if it has called `torch.manual_seed` in this epoch."""
+    def follow_program(self, names_seed: Callable[[], bool], stored: Mapping[str, int] | None) -> None:
+        """Derive the rest of the epoch from the program's seeds, if it has set any in this epoch.
+
+        Args:
+            names_seed: Returns whether the code above the inner loop mentions a seed. Except in PyTorch's global
+                generator, nothing else distinguishes a new seed from a draw.
+            stored: The `of_epoch` of the run that has stopped in this epoch.
+        """
         torch = sys.modules.get("torch")
-        if torch and torch.initial_seed() != self._torch_seed:
+        has_seeded = bool(torch and torch.initial_seed() != self._torch_seed)
+        if torch and has_seeded:
             self._torch_base = mixed(torch.initial_seed())
+        if stored is not None:
+            self.of_epoch = dict(stored)
+            return
+        changed = {name: state for name, state in self._present_states().items() if state != self._states.get(name)}
+        if changed and (has_seeded or names_seed()):
+            self.of_epoch = changed
+
+    def _present_states(self) -> dict[str, int]:
+        states = {name: generator_state(generator) for name, _, generator in self._own.values()}
+        states["numpy"] = pickle.dumps(np.random.get_state(legacy=False))  # noqa: NPY002
+        digests = {name: xxhash.xxh32_intdigest(state) for name, state in states.items() if state}
+        return digests | {"random": mixed(hash(random.getstate()[1])), "cupy": _cupy_base()}
 
     def apply(self, *key: object) -> None:
         """Seed all generators as a function of `key`."""
         place = mixed(*key)
         self._torch_seed = self._torch_base ^ place
-        set_seeds(self.bases["random"] ^ place, self.bases["numpy"] ^ place, self._torch_seed)
-        _seed_own(self._own.values(), place)
+        bases = self.bases | self.of_epoch if self.of_epoch else self.bases
+        set_seeds(bases["random"] ^ place, bases["numpy"] ^ place, self._torch_seed)
+        _seed_own(((name, bases[name], generator) for name, _, generator in self._own.values()), place)
         for generator in _cupy_generators():
-            generator.seed(self.bases["cupy"] ^ place)
+            generator.seed(bases["cupy"] ^ place)
 
     def for_batch(self, *key: object) -> tuple[int, int]:
         """Return the seeds of the global and the own generators for reading a batch.
@@ -147,6 +185,10 @@ def _begin_worker(
 
 def _base_of(generator: Any) -> int:
     return mixed(generator.initial_seed() if hasattr(generator, "initial_seed") else float(generator.random()))
+
+
+def _cupy_base() -> int:
+    return mixed(*(int(generator._rk_seed) for generator in _cupy_generators()))
 
 
 def _cupy_generators() -> list[Any]:

@@ -48,7 +48,6 @@ from hpcdist.sgd.loop.objects import (
     attributes_of,
     contains_arrays,
     file_of,
-    generator_state,
     has_attributes,
     has_only_saved,
     has_visible_state,
@@ -56,6 +55,7 @@ from hpcdist.sgd.loop.objects import (
     is_array,
     is_builtin_iterator,
     is_data,
+    is_estimator,
     is_saved_in,
     items_of,
     mark_of_array,
@@ -63,9 +63,10 @@ from hpcdist.sgd.loop.objects import (
     nonlocals_of,
     position_of,
     reachable,
+    shapes_in,
 )
 from hpcdist.sgd.loop.samples import sample_of_text
-from hpcdist.sgd.loop.seeds import is_generator
+from hpcdist.sgd.loop.seeds import generator_state, is_generator
 
 DEPTH = 4  # of containers and objects within a variable
 VALUES = 512  # within a variable
@@ -144,11 +145,22 @@ class Variables:
         first = self._first_paths.setdefault(is_inner, set(summary))  # later epochs also have leftover temporaries
         before = {path: summary[path] for path in summary if path in first}
         if is_inner and self._above is None:
-            outer = self._loops[0]
-            lines = {each.f_code: each.f_lineno for each in callers()}
-            self._above = names_between(outer.code, outer.line + 1, lines.get(outer.code, 0))
-            self._above |= set() if frame.f_code is outer.code else names_between(frame.f_code, 0, frame.f_lineno)
+            self._above = self._names_above(frame)
         self._loops.append(Loop(frame.f_code, before, is_inner, frame.f_lineno))
+
+    def _names_above(self, inner: FrameType) -> set[str]:
+        outer = self._loops[0]
+        lines = {each.f_code: each.f_lineno for each in callers()}
+        names = names_between(outer.code, outer.line + 1, lines.get(outer.code, 0))
+        return names if inner.f_code is outer.code else names | names_between(inner.f_code, 0, inner.f_lineno)
+
+    @diagnostic("the seeds", bool)
+    def names_seed(self) -> bool:
+        """Return whether the code above the inner loop, which is about to begin, has a name such as `set_seed`."""
+        if not self._loops:
+            return False
+        names = self._names_above(loop_frame()) if self._above is None else self._above
+        return any("seed" in name.lower() for name in names)
 
     @diagnostic("the variables", lambda: None)
     def end_inner_loop(self) -> None:
@@ -430,6 +442,11 @@ class Variables:
             is_saved = partial(is_saved_in, ids=self._saved)
             flow = Flow(frames, is_saved, loop.code, loop.line, places, contains_arrays(value, DEPTH), skips_loop)
             flow.tiles = _tiles(views)
+            saved = (each for each in variables.values() if is_saved(each))
+            own_shapes = {*shapes_in(value, DEPTH)}
+            flow.is_like_weights = bool(own_shapes) and any(
+                shape in own_shapes for each in saved for shape in shapes_in(each, DEPTH)
+            )
             flow.is_outer = not loop.is_inner
             self._verdicts[question] = flow.matters()
             self._companions |= flow.companions if self._verdicts[question] else set()
@@ -504,6 +521,9 @@ class Variables:
             yield path, f"{len(value)} items" if isinstance(value, Collection) else ""
             for key, item in islice(items, ITEMS):
                 yield from self._marks((*path, key if isinstance(key, PLAIN) else hash(key)), item, skipped, depth - 1)
+        elif is_estimator(value) and not has_visible_state(value):
+            fitted = ((key, item) for key, item in attributes_of(value) if key.endswith("_"))
+            yield path, [(key, mark_of_array(item, False)) for key, item in fitted if is_array(item)]
         elif has_visible_state(value):
             yield path, ""
             for key, item in [*islice(attributes_of(value), VALUES)]:

@@ -96,6 +96,16 @@ class Ramped(Plain):
         self.steps += self.training
         return super().forward(x) * min(1, self.steps / 20)
 
+class Faded(Plain):
+    steps = 0
+
+    def factor(self):
+        self.steps += self.training
+        return min(1, self.steps / 20)
+
+    def forward(self, x):
+        return super().forward(x) * self.factor()
+
 class Late(Plain):
     calls = 0
 
@@ -275,6 +285,7 @@ def run(shared):
         ("Plain", {"loss": "scaled"}, "SCALE of the loss"),
         ("tied", {}, "trained apart: first.weight with second.weight"),
         ("Ramped", {}, "result depends on steps, which training changes"),
+        ("Faded", {}, "result depends on steps, which training changes"),
         ("Centred", {}, "result depends on mean, which"),
         ("Averaged", {}, "result depends on mean, which"),
         ("Filed", {}, r"result depends on stats\['mean'\], which"),

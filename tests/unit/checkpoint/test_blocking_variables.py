@@ -169,6 +169,35 @@ def test_a_callback_that_does_not_return_the_variable_does_not_block(tmp_path, f
     assert not blocking(tmp_path, f"best += 1; w -= sum(map({function}, [1]))", above=above)
 
 
+@pytest.mark.parametrize(
+    ("after", "blocks"),
+    [
+        ("np.savetxt('model', average)", True),
+        ("json.dump({'w': average.tolist()}, file)", True),
+        ("with h5py.File('model', 'w') as file: file['w'] = average", True),
+        ("json.dump({'norm': np.linalg.norm(average)}, file)", False),
+        ("np.savetxt('log', scratch); print(average)", False),
+    ],
+)
+def test_an_average_of_the_weights_blocks_if_any_file_gets_it(tmp_path, after, blocks):
+    each = "average += w + score; scratch += score"
+    assert blocking(tmp_path, each, after=after, above="average = np.zeros(3)") == ({"average"} if blocks else set())
+
+
+@pytest.mark.parametrize(
+    ("each", "blocks"),
+    [
+        ("scaler.partial_fit([[score]]); w -= scaler.transform([[1]])[0]", True),
+        ("scaler.partial_fit([[score]]); print(scaler.mean_)", False),
+        ("scaler.fit([[score]]); w -= scaler.transform([[1]])[0]", False),
+    ],
+)
+def test_an_estimator_that_learns_in_steps_blocks_if_it_reaches_the_weights(tmp_path, each, blocks):
+    pytest.importorskip("sklearn")
+    above = "from sklearn.preprocessing import StandardScaler; scaler = StandardScaler()"
+    assert blocking(tmp_path, each, above=above) == ({"scaler"} if blocks else set())
+
+
 def test_a_buffer_that_is_resized_and_overwritten_does_not_block(tmp_path):
     assert not blocking(tmp_path, "scratch[0] = score", after="scratch.resize_(3).fill_(1); w += scratch")
 
