@@ -337,7 +337,7 @@ class Flow:
         owner = getattr(node.func, "value", None) if isinstance(node.func, ast.Attribute) else None
         name = _name(node.func)
         callee = _object(_place(node.func), scope)
-        function = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
+        function: Any = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
         with suppress(ValueError):
             function = inspect.unwrap(function)
         if self._can_enter(function):

@@ -85,7 +85,7 @@ def _places(module: nn.Module) -> Iterator[tuple[str, Any, Any]]:
 
 
 @cache
-def _changed_by_forward(kind: type[nn.Module]) -> set[str]:
+def _changed_by_forward(kind: type) -> set[str]:
     """Return the names of the attributes that the forward pass assigns, or whose items it may assign."""
     instructions = [each for function in forward_methods(kind) for each in dis.get_instructions(function)]
     assigning = {each.positions and each.positions.lineno for each in instructions if each.opname == "STORE_SUBSCR"}

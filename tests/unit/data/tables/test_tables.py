@@ -176,6 +176,14 @@ def test_rows_without_a_label_are_skipped_unless_a_flag_says_otherwise(read):
     assert read(text, missing_labels="class")[2].names == ["NA", "no", "yes"]
 
 
+def test_na_among_codes_of_two_letters_has_two_readings(read):
+    text = table(row="{a},{b},{word}", tail="1,2,NA").replace("yes", "EU").replace("no", "AS")
+    with pytest.raises(ValueError, match="may be a missing label, or a code like 'AS', 'EU'; give --missing-labels"):
+        read(text)
+    assert read(text, missing_labels="skip")[2].names == ["AS", "EU"]
+    assert read(text, missing_labels="class")[2].names == ["AS", "EU", "NA"]
+
+
 @pytest.mark.parametrize(
     ("labels", "names", "warning"),
     [
