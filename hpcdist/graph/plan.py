@@ -219,6 +219,8 @@ def reshard(comm: MPI.Comm, array: NDArray, before: Layout, after: Layout, *, ou
 
     def built() -> tuple[Graph, dict[tuple[str, int], NDArray], NDArray]:
         graph, rows = Graph("reshard"), as_array(array)
+        if not hasattr(rows, "shape"):
+            raise ArgumentError(f"array must be an array, got {type(array).__name__}")
         given = graph.input("array", Form(before, rows.shape[1:], rows.dtype))
         graph.keep(graph.move(given, after, name="moved"))
         shape = after.rows(rank), *rows.shape[1:]

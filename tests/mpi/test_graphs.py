@@ -71,6 +71,12 @@ def test_caller_arrays_are_used_without_copying(comm):
     plan.close()
 
 
+def test_reshard_names_an_argument_that_is_no_array(comm):
+    layout = Layout.sharded(comm.size, range(comm.size))
+    with pytest.raises(AgreedError, match="array must be an array, got list"):
+        hpcdist.reshard(comm, [1.0], layout, layout)
+
+
 def test_planning_error_on_one_rank_raises_on_all(comm):
     def built(rows):
         graph = Graph("built")

@@ -9,6 +9,6 @@ Modules, from the user's loop downwards. Those named `torch_*` are imported only
     storage, destinations: That state in a checkpoint.
     variables, flow, kept: Find the unsaved variables, decide which of them matter, and keep those.
     choices: Find the losses, functions and layers that a stopped loop had replaced.
-    frames, objects, layers: Read the program's frames, and look into its objects and modules.
+    syntax, frames, objects, layers: Read the program's source and frames, and look into its objects and modules.
     seeds: Random numbers as a function of the position.
 """

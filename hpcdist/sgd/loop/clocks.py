@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import cache
 from itertools import product
 
-from hpcdist.sgd.loop.flow import tree_of
+from hpcdist.sgd.loop.syntax import tree_of
 
 RELATIVE_CLOCKS = (time.perf_counter, time.monotonic, time.process_time)
 CLOCK_NAME = re.compile(r"time|clock|perf_counter|monotonic|now", re.IGNORECASE)

@@ -10,7 +10,8 @@ from numbers import Integral
 from types import CodeType
 from typing import Any, NamedTuple
 
-from hpcdist.sgd.loop.flow import Place, assigned_once, object_of
+from hpcdist.sgd.loop.flow import object_of
+from hpcdist.sgd.loop.syntax import Place, assigned_once
 
 PURE = ("len", "min", "max", "int")  # the calls that an argument may repeat
 

@@ -14,10 +14,11 @@ from hpcdist.checkpoint.finite import memory_of
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.checkpoint.shards import PIPELINES
 from hpcdist.checkpoint.state_dicts import OUTLINE
-from hpcdist.sgd.loop.flow import nodes_of, object_of
+from hpcdist.sgd.loop.flow import object_of
 from hpcdist.sgd.loop.frames import running_frames
 from hpcdist.sgd.loop.notes import diagnostic
 from hpcdist.sgd.loop.parts import Part
+from hpcdist.sgd.loop.syntax import nodes_of
 from hpcdist.sgd.optimizer import DistributedOptimizer
 
 # Outside a module, only its name shows that an array holds BatchNorm's statistics or a codec's residual.

@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from types import CodeType
 from typing import Any
 
-from hpcdist.sgd.loop.flow import is_run, nodes_of, object_of
+from hpcdist.sgd.loop.flow import is_run, object_of
 from hpcdist.sgd.loop.notes import diagnostic
+from hpcdist.sgd.loop.syntax import nodes_of
 
 
 @diagnostic("the end of the loop", set)

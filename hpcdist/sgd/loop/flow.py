@@ -11,22 +11,28 @@ from __future__ import annotations
 import ast
 import builtins
 import inspect
-import linecache
 import re
-import sysconfig
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import partial
 from numbers import Number
 from types import CodeType
 from typing import Any
 
 from hpcdist.checkpoint.nested import is_tensor
 from hpcdist.sgd.loop.layers import forward_functions, is_module
-from hpcdist.util.paths import PACKAGE
+from hpcdist.sgd.loop.syntax import (
+    LOOPS,
+    Place,
+    end_of_header,
+    is_assigned,
+    last_name,
+    named_place,
+    nodes_of,
+    statements_of,
+)
 
-LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), f"{PACKAGE}/")
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
 WRITERS = re.compile(r"save(z.*|_(?!im|fig).*)?|dumps?|export|to(file|bytes)|write_bytes|create_dataset|log_model")
 LOG_WRITERS = re.compile(r"write(_text|lines|rows?)?|to_(csv|json)|plot|semilog[xy]|loglog")
@@ -58,13 +64,11 @@ CONVERSIONS = {
     "reshape",
     "ravel",
 }
-LOOPS = "epochs", "enumerate"
 EXTREMES = {"max", "min", "maximum", "minimum", "fmax", "fmin"}
 FORMS = {"shape", "dtype", "ndim", "device"}
 DEPTH = 5  # of calls, and of the keys below a variable
 PASSES = 3  # over the body of a loop
 
-Place = tuple[str, ...]  # a variable, and the attributes and constant keys below it
 Lost = set[Place]  # the places that depend on the lost value; within an expression's value, () is all of it
 
 
@@ -127,14 +131,14 @@ class Flow:
                 self._has_begun = False
                 self._extremes: Lost = set()  # the lost places that keep a best score, as `best = max(best, score)`
                 self._calls = [code]
-                self._block(_statements_of(code), _Scope(code, self.frames[code]))
+                self._block(statements_of(code), _Scope(code, self.frames[code]))
         except _Reached:
             return True
         return False
 
     def _block(self, statements: Iterable[ast.stmt], scope: _Scope) -> None:
         for node in statements:
-            if not self._has_begun and scope.code is self.code and node.lineno <= self.line <= _end_of_header(node):
+            if not self._has_begun and scope.code is self.code and node.lineno <= self.line <= end_of_header(node):
                 self._has_begun = True
                 scope.lost |= self.places
                 if not self.skips_loop:
@@ -147,7 +151,7 @@ class Flow:
         """End the search if the code below the outer loop reads a best score of which the earlier epochs are lost."""
         extremes = {place for place in self._extremes if _below(scope.lost, place)} if self.is_outer else set()
         below = (each for each in nodes_of(scope.code) if getattr(each, "lineno", 0) > (loop.end_lineno or 0))
-        if extremes and any(_place(each) in extremes for each in below):
+        if extremes and any(named_place(each) in extremes for each in below):
             raise _Reached
 
     def _statement(self, node: ast.stmt, scope: _Scope) -> None:
@@ -189,7 +193,7 @@ class Flow:
             case ast.For(target, items, body, orelse):
                 lost = {()} if self._value(items, scope) else set()
                 names = {each.id for each in ast.walk(target) if isinstance(each, ast.Name)}
-                sources = [_place(each) for each in ast.walk(items)]
+                sources = [named_place(each) for each in ast.walk(items)]
                 if not any(place[1:] and place[-1] in LOOPS for place in sources):
                     scope.keys |= names
                     scope.members |= names if any(self._is_in_part(place, scope) for place in sources) else set()
@@ -237,8 +241,9 @@ class Flow:
             return
         self._derive(target, value, scope)
         if lost and _is_extreme(target, value):
-            self._extremes.add(_place(target))
-        is_file = isinstance(target, ast.Subscript) and not isinstance(_object(_place(target)[:1], scope), dict | list)
+            self._extremes.add(named_place(target))
+        holder = _object(named_place(target)[:1], scope)
+        is_file = isinstance(target, ast.Subscript) and not isinstance(holder, dict | list)
         if is_file and self.is_like_weights and self._is_lost_array(value, scope) and _is_opened(target, scope):
             raise _Reached
         if scope.tests:
@@ -258,7 +263,7 @@ class Flow:
     def _set(self, target: ast.expr, lost: Lost, scope: _Scope) -> None:
         for each in getattr(target, "elts", ()):
             self._set(each, lost, scope)
-        if place := _place(target):
+        if place := named_place(target):
             covered = {whole for whole, views in self.tiles.items() if views & scope.lost == {place} and not lost}
             scope.lost = {each for each in scope.lost - covered if each[: len(place)] != place}
             scope.lost |= {(*place, *keys)[:DEPTH] for keys in lost}
@@ -270,7 +275,7 @@ class Flow:
 
     def _guard(self, target: ast.expr, scope: _Scope) -> None:
         """End the search if `target`, which gets the lost value, belongs to a part."""
-        if self._is_in_part(_place(target), scope):
+        if self._is_in_part(named_place(target), scope):
             raise _Reached
 
     def _is_in_part(self, place: Place, scope: _Scope) -> bool:
@@ -279,15 +284,15 @@ class Flow:
 
     def _derive(self, target: ast.expr, value: ast.expr, scope: _Scope) -> None:
         if self._has_begun and self._has_weights(value, scope):
-            scope.derived.update(*(_place(each)[:1] for each in getattr(target, "elts", [target])))
+            scope.derived.update(*(named_place(each)[:1] for each in getattr(target, "elts", [target])))
 
     def _has_weights(self, node: ast.AST, scope: _Scope) -> bool:
         """Return whether an expression has a part or data from one, and is more than a number or a text."""
         if isinstance(node, ast.JoinedStr | ast.Compare) or (
-            isinstance(node, ast.Call) and _name(node.func) in SCALARS
+            isinstance(node, ast.Call) and last_name(node.func) in SCALARS
         ):
             return False
-        if place := _place(node):
+        if place := named_place(node):
             is_from_part = place[0] in scope.derived or self._is_in_part(place, scope)
             return is_from_part and not _is_scalars(_object(place, scope))
         return any(self._has_weights(child, scope) for child in ast.iter_child_nodes(node))
@@ -295,9 +300,9 @@ class Flow:
     def _is_lost_array(self, node: ast.AST, scope: _Scope) -> bool:
         """Return whether an expression has the lost value as a whole, and not only a number such as its norm."""
         if isinstance(node, ast.Call):
-            is_conversion = _name(node.func) in CONVERSIONS
+            is_conversion = last_name(node.func) in CONVERSIONS
             return is_conversion and any(self._is_lost_array(each, scope) for each in ast.iter_child_nodes(node))
-        if place := _place(node):
+        if place := named_place(node):
             return bool(_below(scope.lost, place))
         return any(self._is_lost_array(each, scope) for each in ast.iter_child_nodes(node))
 
@@ -335,8 +340,8 @@ class Flow:
 
     def _call(self, node: ast.Call, scope: _Scope, is_statement: bool) -> Lost:
         owner = getattr(node.func, "value", None) if isinstance(node.func, ast.Attribute) else None
-        name = _name(node.func)
-        callee = _object(_place(node.func), scope)
+        name = last_name(node.func)
+        callee = _object(named_place(node.func), scope)
         function: Any = callee if inspect.isroutine(callee) else inspect.getattr_static(type(callee), "__call__", None)
         with suppress(ValueError):
             function = inspect.unwrap(function)
@@ -360,7 +365,7 @@ class Flow:
             self._guard_files(node, [*inputs, node.func] if is_own_lost else inputs, scope, is_statement)
         if owner and name in ADDING:
             self._derive(owner, ast.Tuple(given), scope)
-        if owner and inspect.ismodule(_object(_place(owner), scope)) and not name.endswith("seed"):
+        if owner and inspect.ismodule(_object(named_place(owner), scope)) and not name.endswith("seed"):
             if name.endswith("_") and lost:  # such as clip_grad_norm_
                 raise _Reached
         elif owner and name in OVERWRITING:
@@ -379,21 +384,21 @@ class Flow:
 
     def _can_enter(self, function: Any) -> bool:
         code = getattr(function, "__code__", None)
-        return bool(code and _statements_of(code) and code not in self._calls and len(self._calls) < DEPTH)
+        return bool(code and statements_of(code) and code not in self._calls and len(self._calls) < DEPTH)
 
     def _calls_back(self, used: Iterable[ast.expr], scope: _Scope) -> bool:
         """Return whether a library may get the lost value from the program's functions within the `used` objects."""
         if not scope.lost or self.reads is not None:
             return False
-        callbacks = {each for node in used for each in _callbacks(_object(_place(node), scope))}
+        callbacks = {each for node in used for each in _callbacks(_object(named_place(node), scope))}
         call = ast.Call(ast.Constant(None), [], [])
         plain = replace(scope, tests=[])
         return any(self._enter(each, [], call, replace(plain)) for each in callbacks if self._can_enter(each))
 
     def _guard_files(self, node: ast.Call, inputs: list[ast.expr], scope: _Scope, is_statement: bool) -> None:
         """End the search if the lost value decides on a call that reads, moves or deletes a file, or writes a model."""
-        name = _name(node.func)
-        place = _place(node.func)
+        name = last_name(node.func)
+        place = named_place(node.func)
         module = getattr(_object(place, scope), "__module__", None) or ".".join(place[:-1])
         has_weights = self._has_weights(node, scope)
         if (inputs and READERS.fullmatch(name)) or (
@@ -410,7 +415,7 @@ class Flow:
         if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
             names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]
             is_name_lost = (names and has_weights) or any(isinstance(each, ast.JoinedStr) for each in inputs)
-            is_log = not has_weights and any(map(_place, inputs))
+            is_log = not has_weights and any(map(named_place, inputs))
             if (inputs and self.has_arrays) or is_name_lost or (scope.tests and not is_log):
                 raise _Reached
         elif name == "zip" or name in ADDING:  # as in max(zip(scores, models))
@@ -423,14 +428,14 @@ class Flow:
         code = function.__code__
         arguments = dict(zip(code.co_varnames[: code.co_argcount], [*receiver, *node.args], strict=False))
         arguments |= {each.arg: each.value for each in node.keywords if each.arg}
-        cells = {*code.co_freevars} if _place(node.func) and self._value(node.func, scope) else set()
-        cells = {name for name in cells if _is_assigned(code, name)}  # the state of a closure that is itself lost
+        cells = {*code.co_freevars} if named_place(node.func) and self._value(node.func, scope) else set()
+        cells = {name for name in cells if is_assigned(code, name)}  # the state of a closure that is itself lost
         own = {*code.co_varnames, *code.co_cellvars, *cells}
         is_shared = function.__globals__.get("__name__") == scope.objects.get("__name__")
         shared = {place for place in scope.lost if is_shared and place[0] not in own}
         objects = {**function.__globals__, **{name: scope.objects.get(name) for name in code.co_freevars}}
-        objects |= dict.fromkeys(own) | {name: _object(_place(each), scope) for name, each in arguments.items()}
-        is_lost_choice = not cells and _place(node.func) in self.places & scope.lost and not receiver
+        objects |= dict.fromkeys(own) | {name: _object(named_place(each), scope) for name, each in arguments.items()}
+        is_lost_choice = not cells and named_place(node.func) in self.places & scope.lost and not receiver
         tests = [*scope.tests, node.func] if is_lost_choice else scope.tests  # another function might have been called
         inner = _Scope(code, self.frames.get(code, objects), set(shared), tests=tests)
         inner.lost |= {(name, *keys) for name, each in arguments.items() for keys in self._value(each, scope)}
@@ -439,12 +444,12 @@ class Flow:
         if not (inner.lost or inner.tests or code in self.frames or code is self.code):
             return set()
         self._calls.append(code)
-        self._block(_statements_of(code), inner)
+        self._block(statements_of(code), inner)
         self._calls.pop()
         scope.lost = (scope.lost - shared) | {place for place in inner.lost if is_shared and place[0] not in own}
         for name, each in arguments.items():
             lost = _below(inner.lost, (name,))
-            if not _is_assigned(code, name) or isinstance(objects[name], list | dict):
+            if not is_assigned(code, name) or isinstance(objects[name], list | dict):
                 self._set(each, lost, scope)
         return inner.returned
 
@@ -456,7 +461,7 @@ def computed_from(
     computed: set[Place] = set()
 
     def reads(node: ast.AST, scope: _Scope, depth: int = DEPTH) -> bool:
-        place = _place(node)
+        place = named_place(node)
         if place and place[-1] in FORMS:
             return False
         holders = [_object(place[:end], scope) for end in range(1, len(place) + 1)]
@@ -467,7 +472,7 @@ def computed_from(
             called = function.__code__
             outer = function.__globals__ | {name: scope.objects.get(name) for name in called.co_freevars}
             own = dict.fromkeys(called.co_varnames) | {"self": holders[-2] if place[1:] else None}
-            return any(reads(each, _Scope(called, outer | own), depth - 1) for each in _statements_of(called))
+            return any(reads(each, _Scope(called, outer | own), depth - 1) for each in statements_of(called))
         children = [getattr(node, "slice", None)] if place else ast.iter_child_nodes(node)
         return any(reads(child, scope, depth) for child in children if child)
 
@@ -486,7 +491,7 @@ def computed_from(
             case _:
                 continue
         if reads(value, scope):
-            places = (_place(each) for target in targets for each in getattr(target, "elts", [target]))
+            places = (named_place(each) for target in targets for each in getattr(target, "elts", [target]))
             computed.update(place for place in places if place and not inspect.ismodule(_object(place[:1], scope)))
     return computed
 
@@ -494,7 +499,7 @@ def computed_from(
 def places_of(values: Mapping[str, Any], code: CodeType, objects: Mapping[str, Any]) -> set[Place]:
     """Return the places through which a function reaches `values`, those of a `Run`."""
     scope = _Scope(code, objects)
-    named = {_place(node) for node in nodes_of(code)}
+    named = {named_place(node) for node in nodes_of(code)}
     return {each for place in named for each in (place, (*place, "values")) if _object(each, scope) is values}
 
 
@@ -520,26 +525,9 @@ def _below(lost: Lost, place: Place) -> Lost:
     return {each[len(place) :] for each in lost if each[: len(place)] == place[: len(each)]}
 
 
-def _place(node: ast.AST) -> Place:
-    match node:
-        case ast.Name(name):
-            return (name,)
-        case ast.Attribute(owner, key) | ast.Subscript(owner, ast.Constant(str(key))) if _place(owner):
-            return (*_place(owner), key)
-        case ast.Subscript(owner):
-            return _place(owner)
-        case ast.Call(ast.Attribute(owner, "resize_" | "resize_as_")):
-            return _place(owner)
-    return ()
-
-
-def _name(node: ast.AST) -> str:
-    return getattr(node, "attr", getattr(node, "id", ""))
-
-
 def _assigned_by(body: Iterable[ast.stmt]) -> set[str]:
     targets = (target for node in body for target in getattr(node, "targets", ()))
-    return {_name(each) for target in targets for each in getattr(target, "elts", [target])}
+    return {last_name(each) for target in targets for each in getattr(target, "elts", [target])}
 
 
 def _is_scalars(value: Any, depth: int = DEPTH) -> bool:
@@ -562,11 +550,11 @@ def _object(place: Place, scope: _Scope) -> Any:
 
 def object_of(node: ast.expr, code: CodeType, objects: Mapping[str, Any]) -> Any:
     """Return the present object or the builtin that an expression names, or None."""
-    return _object(_place(node), _Scope(code, {**vars(builtins), **objects}))
+    return _object(named_place(node), _Scope(code, {**vars(builtins), **objects}))
 
 
 def _covers(index: ast.expr, scope: _Scope) -> bool:
-    """Return whether an assignment with this index replaces all that `_place` makes of its target."""
+    """Return whether an assignment with this index replaces all that `named_place` makes of its target."""
     if isinstance(index, ast.Constant):
         return isinstance(index.value, str) or index.value is ...
     names = {each.id for each in ast.walk(index) if isinstance(each, ast.Name)}
@@ -582,112 +570,16 @@ def _is_record(test: ast.expr, target: ast.expr, value: ast.expr) -> bool:
 def _is_opened(target: ast.expr, scope: _Scope) -> bool:
     """Return whether `target` is an entry of a variable that a `with` statement assigns, such as an HDF5 file."""
     items = (each.optional_vars for each in nodes_of(scope.code) if isinstance(each, ast.withitem))
-    return _place(target)[:1] in {_place(each) for each in items if each}
+    return named_place(target)[:1] in {named_place(each) for each in items if each}
 
 
 def _is_extreme(target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment keeps a best score, as in `best = max(best, score)`."""
-    is_choice = isinstance(value, ast.Call) and _name(value.func) in EXTREMES
-    return is_choice and _place(target) in filter(None, map(_place, ast.walk(value)))
+    is_choice = isinstance(value, ast.Call) and last_name(value.func) in EXTREMES
+    return is_choice and named_place(target) in filter(None, map(named_place, ast.walk(value)))
 
 
 def _tests_for_root(test: ast.expr) -> bool:
     """Return whether a condition is the result of a gather, which is true on the root whatever was gathered."""
     value = test.value if isinstance(test, ast.NamedExpr) else test
-    return isinstance(value, ast.Call) and _name(value.func) == "gather"
-
-
-def _end_of_header(node: ast.stmt) -> int:
-    body = getattr(node, "body", None)
-    return max(node.lineno, body[0].lineno - 1) if body else node.end_lineno or node.lineno
-
-
-@cache
-def loop_at(code: CodeType, line: int) -> ast.For | None:
-    """Return the `for` statement whose header has this line."""
-    loops = (each for each in nodes_of(code) if isinstance(each, ast.For))
-    return next((each for each in loops if each.lineno <= line <= _end_of_header(each)), None)
-
-
-@cache
-def assigned_once(code: CodeType, name: str) -> ast.expr | None:
-    """Return the expression that a variable is assigned, if the function has no other source for it."""
-    nodes = [*nodes_of(code)]
-    stores = [
-        each for each in nodes if isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store)
-    ]
-    if len(stores) != 1 or name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
-        return None
-    return next((each.value for each in nodes if isinstance(each, ast.Assign) and stores[0] in each.targets), None)
-
-
-@cache
-def _is_assigned(code: CodeType, name: str) -> bool:
-    nodes = nodes_of(code)
-    return any(isinstance(each, ast.Name) and each.id == name and isinstance(each.ctx, ast.Store) for each in nodes)
-
-
-@cache
-def drawn_with_next(file: str) -> set[str]:
-    """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`.
-
-    That includes those that it zips with a run's loop. One that is built from `run.step` is left out, because the
-    script positions it.
-    """
-    names: set[str] = set()
-    positioned: set[str] = set()
-    for node in ast.walk(tree_of(file)):
-        match node:
-            case ast.Call(ast.Name("next"), [iterator, *_]) | ast.Attribute(iterator, "__next__" | "send"):
-                names.update(_place(iterator)[-1:])
-            case ast.Call(ast.Name("zip"), iterators) if any(map(_is_loop_of_run, iterators)):
-                names.update(name for each in iterators for name in _place(each)[-1:])
-            case ast.Assign(targets, value) if _reads_position(value, positioned):
-                positioned.update(name for each in targets for name in _place(each)[-1:])
-    return names - positioned
-
-
-def _is_loop_of_run(node: ast.expr) -> bool:
-    return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in LOOPS
-
-
-def _reads_position(value: ast.expr, positioned: Collection[str]) -> bool:
-    places = map(_place, ast.walk(value))
-    return any(place[-1] == "step" if place[1:] else place[0] in positioned for place in places if place)
-
-
-def is_own_file(file: str) -> bool:
-    """Return whether a source file belongs to the program, and not to a library."""
-    return bool(file) and not (file.startswith(LIBRARIES) or "-packages/" in file)
-
-
-def nodes_of(code: CodeType) -> Iterator[ast.AST]:
-    """Yield the syntax nodes of the program's own function or module."""
-    for statement in _statements_of(code):
-        yield from ast.walk(statement)
-
-
-@cache
-def _statements_of(code: CodeType) -> list[ast.stmt]:
-    """Return the body of the program's own function or module, or nothing for a library's or one without source."""
-    if not is_own_file(code.co_filename):
-        return []
-    tree = tree_of(code.co_filename)
-    if code.co_name == "<module>":
-        return tree.body
-    if code.co_name == "<lambda>":
-        functions = (each for each in ast.walk(tree) if isinstance(each, ast.Lambda))
-        on_line = (each for each in functions if each.lineno == code.co_firstlineno)
-        return [ast.copy_location(ast.Return(each.body), each) for each in on_line]
-    for node in (each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef) and each.name == code.co_name):
-        if (node.decorator_list[0].lineno if node.decorator_list else node.lineno) == code.co_firstlineno:
-            return node.body
-    return []
-
-
-def tree_of(file: str) -> ast.Module:
-    """Return the syntax tree of a source file, which is empty if the file is missing."""
-    return _parsed("".join(linecache.getlines(file)))
-
-
-_parsed = cache(ast.parse)
+    return isinstance(value, ast.Call) and last_name(value.func) == "gather"

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from hpcdist.sgd.loop.flow import loop_at
+from hpcdist.sgd.loop.syntax import loop_at
 
 FOLDER = str(Path(__file__).parent)
 

@@ -24,10 +24,10 @@ import numpy as np
 import xxhash
 
 from hpcdist.checkpoint.nested import is_tensor
-from hpcdist.sgd.loop.flow import is_own_file
 from hpcdist.sgd.loop.frames import callers, locals_of, stored_names
 from hpcdist.sgd.loop.layers import is_module
 from hpcdist.sgd.loop.samples import sample_of, sample_of_tensor, sample_of_unpickled
+from hpcdist.sgd.loop.syntax import is_own_file
 from hpcdist.sgd.optimizer import OWNERS
 from hpcdist.sgd.parameters import originals_of
 from hpcdist.sgd.sampler import DistributedSampler

@@ -25,7 +25,7 @@ from hpcdist.checkpoint.nested import walk
 from hpcdist.sgd.loop.batches import fingerprint
 from hpcdist.sgd.loop.clocks import Clocks
 from hpcdist.sgd.loop.counters import OwnCount, counts_of
-from hpcdist.sgd.loop.flow import Flow, Place, computed_from, drawn_with_next, loop_at, places_of
+from hpcdist.sgd.loop.flow import Flow, computed_from, places_of
 from hpcdist.sgd.loop.frames import (
     accumulators,
     callers,
@@ -67,6 +67,7 @@ from hpcdist.sgd.loop.objects import (
 )
 from hpcdist.sgd.loop.samples import sample_of_text
 from hpcdist.sgd.loop.seeds import generator_state, is_generator
+from hpcdist.sgd.loop.syntax import Place, drawn_with_next, loop_at
 
 DEPTH = 4  # of containers and objects within a variable
 VALUES = 512  # within a variable

@@ -238,6 +238,11 @@ rates.rate = 1.0
         ("from itertools import *; rates = islice(count(1), 1, None)", "rate = next(rates)", "rates"),
         ("from itertools import *; rates = chain([0.1, 0.2], repeat(0.3))", "rate = next(rates)", "rates"),
         ("from itertools import *; rates = accumulate(repeat(0.9))", "rate = next(rates)", "rates"),
+        (
+            "from itertools import *\nclass args: step = 2\nrates = count(1, args.step)",
+            "rate = next(rates)",
+            "rates",
+        ),
         ("rates = map(float, range(9))", "rate = next(rates)", "rates"),
         ("rates = enumerate(zip(range(9), range(9)))", "rate = next(rates)[0]", "rates"),
         (f"{CLOSURE}all_of = {{'rate': rates}}; del rates", "rate = all_of['rate']()", "all_of"),
