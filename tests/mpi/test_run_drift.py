@@ -77,11 +77,20 @@ def test_a_bias_whose_gradient_is_not_reduced_is_refused(shared):
 
     def train(w, b):
         for _ in run.enumerate(range(3)):
-            w -= COMM.allreduce(own())
-            b -= own() + 1
+            w -= 0.1 * COMM.allreduce(own())
+            b -= 0.1 * (own() + 1)
 
     with pytest.raises(ArgumentError, match="drifted apart in b"):
         train(w, b)
+
+
+def test_an_error_that_each_rank_feeds_back_draws_only_a_warning(shared, caplog):
+    w, error = np.zeros(3), np.zeros(3)
+    run = Run(shared, w=w, error=error)
+    for _ in run.enumerate(range(3)):
+        w -= 0.1 * COMM.allreduce(own())
+        error -= own() + 1
+    assert ("drifted apart in error" in caplog.text) == (COMM.rank == 0)
 
 
 def test_one_differing_array_among_the_parameters_is_refused(shared, caplog):

@@ -13,13 +13,14 @@ from functools import partial
 from types import CodeType
 from typing import Any, NamedTuple
 
-from hpcdist.sgd.loop.frames import loop_frame, variables_in
+from hpcdist.sgd.loop.frames import callers, loop_frame, variables_in
 from hpcdist.sgd.loop.layers import Attribute, attributes_in, forward_pass, is_module
 from hpcdist.sgd.loop.notes import Problems, diagnostic
 from hpcdist.sgd.loop.objects import PLAIN, attributes_of, has_visible_state, is_array, mark_of_array
+from hpcdist.sgd.loop.syntax import assigned_attributes, is_own_file
 
 OTHER = "another value"  # describes a choice whose text has not changed
-REMEDY = "set it in every epoch, as with `if epoch >= 5:` in place of `if epoch == 5:`"
+REMEDY = "set it at the top of every epoch, as with `if epoch >= 5:` in place of `if epoch == 5:`"
 
 
 class Choice(NamedTuple):
@@ -63,7 +64,7 @@ class Choices:
                 continue
             if attribute and id(root) not in passes:
                 passes[id(root)] = forward_pass(root)
-            if not attribute or passes[id(root)].is_setting(attribute):
+            if not attribute or (passes[id(root)].is_setting(attribute) and not _is_librarys(attribute)):
                 changed[path] = OTHER if choice.text == first.text else choice.text
         return changed
 
@@ -103,6 +104,13 @@ class Choices:
                 for path, each in [(name, value), *((f"{name}.{key}", each) for key, each in members)]:
                     if is_module(each) or inspect.isroutine(each) or type(each) is partial:
                         yield path, each
+
+
+def _is_librarys(attribute: Attribute) -> bool:
+    """Return whether the program never assigns an entry of a configuration, such as one that a library's save sets."""
+    files = {frame.f_code.co_filename for frame in callers()}
+    is_entry = bool(attribute.names[1:]) and not attribute.is_item
+    return is_entry and not any(attribute.key in assigned_attributes(file) for file in filter(is_own_file, files))
 
 
 def _choice(value: Any) -> Choice:

@@ -68,7 +68,7 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     """Name the parts whose weights differ, unless they are a pipeline's stages.
 
     A plain array could also be a rank's own sum or hidden state. It counts as the model if a PyTorch optimizer trains
-    it, or the program only subtracts from it, as in `b -= rate * gradient`. Without a module or a
+    it, or the loop only subtracts products from it, as in `b -= rate * gradient`. Without a module or a
     `DistributedOptimizer`, it also does if its name says so, it has differed from the start, or all other arrays
     differ too.
     """
@@ -106,14 +106,21 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
 
 
 def _is_descending(part: Any) -> bool:
-    """Return whether the running functions change a part with `-=` in a loop, and in no other way there."""
-    are_subtractions = []
+    """Return whether the running functions change a part in their loops only as `b -= rate * gradient` does."""
+    are_steps = []
     for code, variables in running_frames().items():
         for node in (each for loop in nodes_of(code) if isinstance(loop, ast.For) for each in ast.walk(loop)):
             targets = [node.target] if isinstance(node, ast.AugAssign) else getattr(node, "targets", [])
             if any(object_of(each, code, variables) is part for each in targets):
-                are_subtractions.append(isinstance(getattr(node, "op", None), ast.Sub))
-    return bool(are_subtractions) and all(are_subtractions)
+                are_steps.append(_is_step(node))
+    return bool(are_steps) and all(are_steps)
+
+
+def _is_step(node: ast.AST) -> bool:
+    match node:
+        case ast.AugAssign(op=ast.Sub(), value=ast.BinOp(op=ast.Mult() | ast.Div())):
+            return True
+    return False
 
 
 def _has_pipeline() -> bool:

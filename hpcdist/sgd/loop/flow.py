@@ -64,6 +64,7 @@ CONVERSIONS = {
     "reshape",
     "ravel",
 }
+SCORES = re.compile("best|top|acc|score|loss|err|metric|reward|ppl|perplex|auc|f1|iou|bleu", re.IGNORECASE)
 EXTREMES = {"max", "min", "maximum", "minimum", "fmax", "fmin"}
 FORMS = {"shape", "dtype", "ndim", "device"}
 DEPTH = 5  # of calls, and of the keys below a variable
@@ -357,7 +358,7 @@ class Flow:
         if owner and node.args and name in ("get", "pop", "setdefault"):
             source = ast.Subscript(owner, node.args[0])
         is_own_lost = bool(self._value(source, scope))
-        used = [owner] if owner and name == "step" else [node.func, *given]  # a scheduler's step calls its functions
+        used = [owner if owner and name == "step" else node.func, *given]  # a scheduler's step calls its functions
         lost: Lost = {()} if inputs or is_own_lost or self._calls_back(used, scope) else set()
         if name in ACTIONS and (lost or scope.tests):
             raise _Reached
@@ -384,7 +385,13 @@ class Flow:
 
     def _can_enter(self, function: Any) -> bool:
         code = getattr(function, "__code__", None)
-        return bool(code and statements_of(code) and code not in self._calls and len(self._calls) < DEPTH)
+        if not code or self._is_lambda_in_loop(code):
+            return False
+        return bool(statements_of(code) and code not in self._calls and len(self._calls) < DEPTH)
+
+    def _is_lambda_in_loop(self, code: CodeType) -> bool:
+        """Return whether the loop creates a lambda anew, which then has the values of the place where it stands."""
+        return code.co_name == "<lambda>" and code in self.code.co_consts and code.co_firstlineno > self.line
 
     def _calls_back(self, used: Iterable[ast.expr], scope: _Scope) -> bool:
         """Return whether a library may get the lost value from the program's functions within the `used` objects."""
@@ -576,6 +583,8 @@ def _is_opened(target: ast.expr, scope: _Scope) -> bool:
 def _is_extreme(target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment keeps a best score, as in `best = max(best, score)`."""
     is_choice = isinstance(value, ast.Call) and last_name(value.func) in EXTREMES
+    if not SCORES.search(ast.unparse(target)):  # the longest time of a step is only a part of the log
+        return False
     return is_choice and named_place(target) in filter(None, map(named_place, ast.walk(value)))
 
 

@@ -125,6 +125,6 @@ def remedy(places: Mapping[VariableKey, str], unbound: Collection[str], unsaveab
             lines.setdefault(place, []).append(f'{key.name} = {run}.restored("{key.name}", {initial})')
     advice = [f"Paste this directly above {place}:\n    {'; '.join(each)}\n" for place, each in lines.items()]
     if missing:
-        instead = "keep plain values in run.values instead, or compute them from run.step"
+        instead = "keep plain values in run.values instead, compute them from run.step, or give Run an object's vars()"
         advice.append(f"A checkpoint cannot hold {', '.join(missing)}; {instead}.\n")
     return "".join(advice)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import dis
 import inspect
+import re
 import sys
 from collections.abc import Iterator
+from functools import cache
 from itertools import islice
 from types import FunctionType
 from typing import Any, NamedTuple
 
 from hpcdist.util.user_code import forward_methods, nested_code
 
+EFFECTS = re.compile(r"register_.*|(__)?setattr(__)?|add_module|append|extend|update|setdefault|.*[^_]_")  # calls
 ENTRIES = 256  # of a container or a configuration that a layer refers to
 
 
@@ -42,7 +45,8 @@ class ForwardPass(NamedTuple):
     Attributes:
         used: All attributes and constant texts.
         assigned: The attributes that it assigns, such as caches.
-        counters: Those of them that it adds to.
+        counters: Those of them that it adds to, in layers that change nothing else. Any other count may guard a
+            set-up that a resume must repeat, as in `if self.calls == 0`.
         assigns_items: Whether it assigns with brackets.
     """
 
@@ -93,17 +97,29 @@ def forward_functions(module: Any) -> set[FunctionType]:
 
 def forward_pass(module: Any) -> ForwardPass:
     """Read the bytecode of the `forward_functions`."""
+    passes = [_pass_of(kind) for kind in {*map(type, module.modules())}]
+    return ForwardPass(
+        {name for each in passes for name in each.used},
+        {name for each in passes for name in each.assigned},
+        {name for each in passes for name in each.counters},
+        any(each.assigns_items for each in passes),
+    )
+
+
+@cache
+def _pass_of(kind: type) -> ForwardPass:
     used: set[str] = set()
     assigned: set[str] = set()
     counters: set[str] = set()
     assigns_items = False
-    for code in (each for function in forward_functions(module) for each in nested_code(function.__code__)):
+    for code in (each for function in forward_methods(kind) for each in nested_code(function.__code__)):
         used.update(code.co_names, (each for each in code.co_consts if isinstance(each, str)))
         is_adding = False
         for instruction in dis.get_instructions(code):
             if instruction.opname == "STORE_ATTR":
                 assigned.add(instruction.argval)
                 counters.update([instruction.argval] if is_adding else ())
-            assigns_items |= instruction.opname == "STORE_SUBSCR"
+            assigns_items |= instruction.opname in ("STORE_SUBSCR", "STORE_SLICE")
             is_adding = instruction.argrepr == "+=" or (is_adding and instruction.opname == "SWAP")
-    return ForwardPass(used, assigned, counters, assigns_items)
+    has_other_effects = assigned != counters or assigns_items or any(map(EFFECTS.fullmatch, used))
+    return ForwardPass(used, assigned, set() if has_other_effects else counters, assigns_items)

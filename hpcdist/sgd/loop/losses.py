@@ -17,7 +17,7 @@ from hpcdist.sgd.loop.parts import Part
 from hpcdist.sgd.loop.resume import Resume
 from hpcdist.sgd.loop.variables import Changes, Variables
 
-CONSEQUENCE = "would be reset, and can reach a branch, a part or a written file"
+CONSEQUENCE = "would be reset, and can reach a branch, a part, a written file or a final score"
 RESET = "let a resume reset {} instead"
 VALUES = "differing values"
 VARIABLES = "differing variables"

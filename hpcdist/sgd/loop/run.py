@@ -54,8 +54,8 @@ class Run:
     To detect ranks that drift apart, the run compares the parameters of modules, and other floating-point arrays that
     have one shape on all ranks. A plain array that could be a rank's own sum draws only a warning: that is the case if
     a module or a `DistributedOptimizer` holds the model, or if the array began equal, another one stays equal, and its
-    path has none of the names `model`, `params`, `parameters` and `weights`. An array that the loop changes only with
-    `-=` always counts as a weight. These are not compared:
+    path has none of the names `model`, `params`, `parameters` and `weights`. An array that the loop changes only as in
+    `b -= rate * gradient` always counts as a weight. These are not compared:
 
     - `values`, `PerRank`, shards, random states, modules' buffers and the state of PyTorch's optimizers;
     - BatchNorm's statistics and codecs' residuals, by the names `running_mean`, `running_var`, `moving_mean`,
@@ -184,7 +184,7 @@ class Run:
 
         The run reads the script's source to find the variables that need this line. A variable needs it if its value
         can reach a part, a written model or a branch that does more than log. So does one that chooses among models, or
-        chooses a file to load, copy or delete, and a maximum or a minimum that is read below the loop. Lists and sums
+        chooses a file to load, copy or delete, and a best score that is read below the loop. Lists and sums
         that are only logged start anew. The check follows your own functions, lambdas and methods, also a module's
         `forward`, but not libraries or a second name for a list or a dict. It recognises a library's logging calls by
         their names. It sees only a sample of a large array, and only those iterators that the script passes to `next`

@@ -69,6 +69,13 @@ def is_assigned(code: CodeType, name: str) -> bool:
 
 
 @cache
+def assigned_attributes(file: str) -> set[str]:
+    """Return the names of the attributes that a file assigns."""
+    attributes = (each for each in ast.walk(tree_of(file)) if isinstance(each, ast.Attribute))
+    return {each.attr for each in attributes if isinstance(each.ctx, ast.Store)}
+
+
+@cache
 def drawn_with_next(file: str) -> set[str]:
     """Return the last name or key of each iterator that a file advances itself, as `it` for `next(self.it)`.
 

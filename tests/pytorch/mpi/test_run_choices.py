@@ -18,30 +18,48 @@ COMM = MPI.COMM_WORLD
 temperature = 1.0
 
 
+class Fade(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.steps = 0
+
+    def forward(self, x):
+        self.steps += 1
+        return x * min(1, self.steps / 20)
+
+
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.hidden = nn.utils.spectral_norm(nn.Linear(3, 3))
         self.activation = nn.Tanh()
-        self.config = Namespace(scale=1.0, label="")
+        self.config = Namespace(scale=1.0, label="", dtype=None)
         self.factors = {"last": 1.0}
         self.offsets = torch.zeros(3)
         self.has_skip = False
         self.depth = 1
+        self.fade = Fade()
         self.calls = 0
         self.longest = 0
         self.ramp = None
 
     def forward(self, x):
+        if self.calls == 0:
+            self.hidden.register_forward_hook(lambda _, __, y: 2 * y)
         self.calls += 1
         if len(x) > self.longest:
             self.longest, self.ramp = len(x), torch.arange(len(x))[:, None]
         for _ in range(self.depth):
             x = self.activation(self.hidden(x)) + self.has_skip * x
-        return self._scaled(x + self.offsets + self.ramp[: len(x)] / self.calls)
+        return self._scaled(self.fade(x) + self.offsets + self.ramp[: len(x)])
 
     def _scaled(self, x):
-        return x * self.config.scale * self.factors["last"] / temperature
+        return (
+            x.to(getattr(torch, self.config.dtype or "float32"))
+            * self.config.scale
+            * self.factors["last"]
+            / temperature
+        )
 
 
 def train(folder, tick, change="", repeats=False, **options):
@@ -79,6 +97,7 @@ def train(folder, tick, change="", repeats=False, **options):
             case "logged":
                 logged = nn.MSELoss()
                 model.config.label = ("not read",)
+                vars(model.config).update(dtype="float32")  # as a library's save does
             case "temperature":
                 temperature = 2.0
         for i, _ in run.enumerate(range(3)):

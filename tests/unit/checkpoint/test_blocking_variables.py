@@ -141,11 +141,17 @@ def test_what_a_branch_assigns_is_kept_if_it_may_be_read_later(tmp_path, each, a
         ("best = max(best, score)", "json.dump({'best': best}, file)", {"best"}),
         ("best = np.maximum(score, best)", "print(best)", {"best"}),
         ("best = max(best, score); print(best)", "print(score)", set()),
+        ("slowest = max(slowest, score)", "print(slowest)", set()),
         ("best += max(score, 0)", "print(best)", set()),
     ],
 )
 def test_a_best_score_that_is_reported_below_the_loop_blocks(tmp_path, each, after, expected):
-    assert blocking(tmp_path, each, after=after) == expected
+    assert blocking(tmp_path, each, after=after, above="slowest = 0") == expected
+
+
+def test_a_lambda_in_a_branch_has_the_values_of_that_branch(tmp_path):
+    each = "if score > 0.6:\n    best = score\n    rate = lambda: best\nelse:\n    rate = lambda: 1\nw -= rate()"
+    assert not blocking(tmp_path, each)
 
 
 @pytest.mark.parametrize(
