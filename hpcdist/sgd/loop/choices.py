@@ -115,7 +115,8 @@ def _is_librarys(attribute: Attribute) -> bool:
 
 def _choice(value: Any) -> Choice:
     if is_array(value):
-        return Choice(f"an array of shape {tuple(value.shape)}", mark_of_array(value, is_variable=True))
+        with suppress(RuntimeError, NotImplementedError):  # a sparse tensor has no memory of its own
+            return Choice(f"an array of shape {tuple(value.shape)}", mark_of_array(value, is_variable=True))
     return Choice(_text(value))
 
 

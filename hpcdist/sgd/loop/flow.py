@@ -48,22 +48,10 @@ LOGGING = re.compile(
 SCALARS = {"item", "float", "int", "len", "str", "format"}
 ADDING = {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
 OVERWRITING = {"clear", "fill", "fill_", "zero_", "copy_", "set", "normal_", "uniform_", "seed", "manual_seed"}
-OVERWRITING |= {"fit", "fit_transform"}
+OVERWRITING |= {"fit", "fit_transform"}  # of an estimator
 OUTPUTS = {"copyto": 0, "Recv": 0, "Allreduce": 1, "Reduce": 1, "Allgather": 1, "Gather": 1, "Scatter": 1}  # positions
-CONVERSIONS = {
-    "tolist",
-    "list",
-    "dict",
-    "items",
-    "numpy",
-    "cpu",
-    "detach",
-    "get",
-    "asarray",
-    "astype",
-    "reshape",
-    "ravel",
-}
+CONVERSIONS = re.compile("tolist|list|dict|items|numpy|cpu|detach|get|asarray|astype|reshape|ravel")
+DUMPS = re.compile("savetxt|(safe_)?dump|to_csv|writerows?")  # they write logs, unless they get weights
 SCORES = re.compile("best|top|acc|score|loss|err|metric|reward|ppl|perplex|auc|f1|iou|bleu", re.IGNORECASE)
 EXTREMES = {"max", "min", "maximum", "minimum", "fmax", "fmin"}
 FORMS = {"shape", "dtype", "ndim", "device"}
@@ -301,7 +289,7 @@ class Flow:
     def _is_lost_array(self, node: ast.AST, scope: _Scope) -> bool:
         """Return whether an expression has the lost value as a whole, and not only a number such as its norm."""
         if isinstance(node, ast.Call):
-            is_conversion = last_name(node.func) in CONVERSIONS
+            is_conversion = bool(CONVERSIONS.fullmatch(last_name(node.func)))
             return is_conversion and any(self._is_lost_array(each, scope) for each in ast.iter_child_nodes(node))
         if place := named_place(node):
             return bool(_below(scope.lost, place))
@@ -416,8 +404,7 @@ class Flow:
         is_file = TERMINALS.isdisjoint(place)
         if self.skips_loop and inputs and is_writer and is_file:  # the finished run's log would be lost
             raise _Reached
-        is_dump = name in ("savetxt", "dump", "safe_dump", "to_csv", "writerow", "writerows")
-        if self.is_like_weights and is_dump and any(self._is_lost_array(each, scope) for each in inputs):
+        if self.is_like_weights and DUMPS.fullmatch(name) and any(self._is_lost_array(each, scope) for each in inputs):
             raise _Reached
         if WRITERS.fullmatch(name) and place[:1] not in [("json",), ("yaml",)]:
             names = [each for each in inputs if each in (node.func, *node.args) and not self._has_weights(each, scope)]
@@ -582,10 +569,10 @@ def _is_opened(target: ast.expr, scope: _Scope) -> bool:
 
 def _is_extreme(target: ast.expr, value: ast.expr) -> bool:
     """Return whether an assignment keeps a best score, as in `best = max(best, score)`."""
-    is_choice = isinstance(value, ast.Call) and last_name(value.func) in EXTREMES
-    if not SCORES.search(ast.unparse(target)):  # the longest time of a step is only a part of the log
+    if not (isinstance(value, ast.Call) and last_name(value.func) in EXTREMES):
         return False
-    return is_choice and named_place(target) in filter(None, map(named_place, ast.walk(value)))
+    is_score = bool(SCORES.search(ast.unparse(target)))  # the longest time of a step is only a part of the log
+    return is_score and named_place(target) in filter(None, map(named_place, ast.walk(value)))
 
 
 def _tests_for_root(test: ast.expr) -> bool:

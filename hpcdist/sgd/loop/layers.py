@@ -70,7 +70,7 @@ def attributes_in(module: Any, prefix: str) -> Iterator[tuple[str, Attribute]]:
     """Yield the path and the place of each sublayer and public attribute, and of the attributes' entries."""
     visited: set[int] = set()
     for path, layer in module.named_modules(None, prefix):
-        yield from ((f"{path}.{name}", Attribute(layer._modules, name, ())) for name in layer._modules)
+        yield from ((f"{path}.{name}", Attribute(layer._modules, name, ())) for name, _ in layer._modules.items())
         for name, value in vars(layer).items():
             is_recomputed = layer._forward_pre_hooks and hasattr(value, "grad_fn")  # as by `weight_norm`
             if name.startswith("_") or name == "training" or is_recomputed:

@@ -138,6 +138,26 @@ def test_a_resume_that_does_not_repeat_a_choice_is_refused(shared_folder, change
     assert finished(train, shared_folder / "run", change=change, repeats=True) == expected
 
 
+def test_alternating_layers_and_a_sparse_attribute_resume_without_a_warning(shared_folder, caplog):
+    def fit(folder, tick):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(2, 2), nn.Tanh())
+        model.graph = torch.eye(2).to_sparse()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        run = Run(folder, model=model, optimizer=optimizer)
+        for epoch in run.epochs(3):
+            model[1] = nn.Sigmoid() if epoch % 2 else nn.Tanh()
+            for _ in run.enumerate(range(2)):
+                model(torch.ones(2)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                tick(run)
+        return model[0].weight.tolist()
+
+    assert_exact(fit, shared_folder, COMM, (3, 4))
+    assert not [text for text in caplog.messages if "could not check" in text]
+
+
 def test_a_lost_choice_may_be_listed_as_harmless(shared_folder):
     stopped(train, shared_folder / "run", 7, COMM, change="penalty")
     expected = finished(train, shared_folder / "whole", change="penalty")
