@@ -26,6 +26,7 @@ ADVICE = {
     INPUT_SCALING: "the model needs scaled features; give it (x - offset) * factor",
     TARGET_SCALING: "the model predicts scaled targets; the prediction is output / factor + offset",
     "classes": "output i is the score of classes[i]",
+    "values": "the numbers and texts that were saved with the arrays, by their paths",
     EXTRA_STATE: "further entries of the state dict; restore each with hpcdist.checkpoint.extra_state.decode",
 }
 
@@ -44,7 +45,7 @@ def contents(checkpoint: Checkpoint, names: Collection[str], included: Collectio
     if not any(map(_is_of_model, names)) or not isinstance(metadata.get("data"), dict):
         return {}
     extra = {key: each for key, each in metadata.get(EXTRA_STATE, {}).items() if key not in included}
-    known = {**metadata["data"], **metadata, EXTRA_STATE: extra}
+    known = {**metadata["data"], **metadata, EXTRA_STATE: extra, "values": None}
     classes = known.get("classes")
     if not isinstance(classes, list) or classes == [*map(str, range(len(classes)))]:  # output i is class i
         known["classes"] = None

@@ -20,7 +20,7 @@ from hpcdist.checkpoint.extra_state import EXTRA_STATE, decode, tensor_in, unsav
 from hpcdist.checkpoint.layout import FILL, LOOP, MASK, STATE_DICT, TORCH_DTYPES, rows
 from hpcdist.checkpoint.nested import children_of
 from hpcdist.checkpoint.reader import Checkpoint, PieceReader
-from hpcdist.checkpoint.state_dicts import OUTLINE, top_nodes, torch_dtypes, with_arrays_inside
+from hpcdist.checkpoint.state_dicts import OUTLINE, plain_values, top_nodes, true_dtypes, with_arrays_inside
 from hpcdist.checkpoint.tool import companion
 from hpcdist.checkpoint.tool.rows import entry_nbytes, placeholder_array, read_rows
 from hpcdist.util.atomic_files import replacing
@@ -38,6 +38,7 @@ class LazyArrays(Mapping[str, NDArray]):
     Attributes:
         extra_state: Encoded values that an export writes together with the arrays, by their keys in the state dict.
         own: The arrays of another rank than 0, which replace the stored ones of the same names.
+        widened: The dtypes that the arrays are to be converted from, to float32, by their keys.
         viewed_dtypes: The true dtypes of arrays that a training checkpoint stores as unsigned integers.
     """
 
@@ -49,11 +50,18 @@ class LazyArrays(Mapping[str, NDArray]):
         self.extra_state: dict[str, Any] = {}
         self.own: Mapping[str, NDArray] = {}
         self.viewed_dtypes: dict[str, str] = {}
+        self.widened: dict[str, str] = {}
 
     def __getitem__(self, key: str) -> NDArray:
         values = self._read(self._names[key])
         self._advance(values.nbytes)
-        return values
+        return self._widen(key, values)
+
+    def _widen(self, key: str, values: NDArray) -> NDArray:
+        if key not in self.widened:
+            return values
+        native = values.astype(values.dtype.newbyteorder("="), copy=False)
+        return native.view(getattr(ml_dtypes, self.widened[key])).astype(np.float32)
 
     def _read(self, name: str) -> NDArray:
         entry = self._contents.entries[name]
@@ -67,11 +75,12 @@ class LazyArrays(Mapping[str, NDArray]):
 
     def stand_ins(self) -> dict[str, NDArray]:
         """Return a placeholder for each selected array, with its shape and dtype but no data."""
-        return {key: placeholder_array(self._contents.entries[name]) for key, name in self._names.items()}
+        stored = {key: placeholder_array(self._contents.entries[name]) for key, name in self._names.items()}
+        return stored | {key: np.broadcast_to(np.float32(0), stored[key].shape) for key in self.widened}
 
     def torch_dtypes(self) -> dict[str, str]:
         """Return the dtype of each array that was a PyTorch tensor. HDF5 holds bfloat16 as uint16, for example."""
-        stored = torch_dtypes(self._read(OUTLINE)) if OUTLINE in self._contents.entries else {}
+        stored = true_dtypes(self._read(OUTLINE)) if OUTLINE in self._contents.entries else {}
         stored |= self.viewed_dtypes
         return {key: stored[name] for key, name in self._names.items() if name in stored}
 
@@ -112,6 +121,18 @@ def other_groups(checkpoint: Checkpoint, group: str | None) -> list[str]:
     return sorted(groups - {group}) if group in groups else []
 
 
+def values_beside(checkpoint: Checkpoint, group: str | None) -> dict[str, Any]:
+    """Return the plain values of a nested state, by path, that belong to the result of `default_pattern`."""
+    if group is None or OUTLINE not in checkpoint.manifest.arrays:
+        return {}
+    with PieceReader(checkpoint) as contents:
+        nodes = top_nodes(LazyArrays(contents, [OUTLINE], advance=lambda nbytes: None)[OUTLINE])
+    if LOOP in checkpoint.metadata:
+        nodes.pop("values", None)
+    start = "" if group == PROGRAMS_OWN else f"{group}/"
+    return {path: value for path, value in plain_values(nodes) if path.startswith(start) and not INTERNAL.search(path)}
+
+
 def nbytes_of(checkpoint: Checkpoint, names: list[str]) -> int:
     """Return the total size in bytes of the named arrays."""
     return sum(entry_nbytes(checkpoint.manifest.arrays[name]) for name in names)
@@ -137,11 +158,13 @@ def export(
     advance: Advance,
     keys: Mapping[str, str] | None = None,
     own: Mapping[str, NDArray] | None = None,
+    values: Mapping[str, Any] | None = None,
 ) -> list[str]:
     """Write the named arrays to `file` atomically and durably, in the format that its extension selects.
 
     `keys`, if given, maps the names in the file to the names in the checkpoint. What a trained model needs besides
-    its arrays is written next to `file`; see `companion`. `own` comes from `as_on_rank`.
+    its arrays is written next to `file`; see `companion`. `own` comes from `as_on_rank`, and `values` from
+    `values_beside`.
 
     Returns:
         Lines that tell the user what else the model's predictions need.
@@ -163,11 +186,16 @@ def export(
     needed = companion.contents(checkpoint, names, included)
     if excluded := {key: each for key, each in extra.items() if key not in included}:
         needed[EXTRA_STATE] = excluded
+    if values:
+        needed["values"] = values
     with PieceReader(checkpoint) as contents, replacing(file) as draft:
         arrays = LazyArrays(contents, names, advance, keys)
         arrays.own = own or {}
         arrays.extra_state = included
         arrays.viewed_dtypes = checkpoint.metadata.get(TORCH_DTYPES, {})
+        if file.suffix in (".h5", ".npz") and OUTLINE not in names:  # neither format has bfloat16 or 8-bit floats
+            kinds = arrays.torch_dtypes().items()
+            arrays.widened = {key: kind for key, kind in kinds if "float" in kind and hasattr(ml_dtypes, kind)}
         try:
             WRITERS[file.suffix](draft, arrays)
         except OSError as error:

@@ -4,6 +4,7 @@ import json
 import os
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 from click.testing import CliRunner
@@ -105,3 +106,23 @@ def test_a_nested_state_exports_the_extra_state_of_its_module(file, group):
         carried = json.loads(Path(f"{file}.json").read_text())["extra_state"]
         loaded |= {key: decode(each) for key, each in carried.items()}
     torch.testing.assert_close(loaded, module, rtol=0, atol=0)
+
+
+def test_the_numbers_of_a_nested_state_are_carried():
+    export("m.npz", {}, arrays={"weights": np.ones(3), "bias": 0.5, "scale": np.float64(2), "classes": ["a", "b"]})
+    values = json.loads(Path("m.npz.json").read_text())["values"]
+    assert values == {"bias": 0.5, "scale": 2, "classes/0": "a", "classes/1": "b"}
+
+
+def test_the_parts_beside_the_parameters_are_named():
+    said = export("m.npz", {}, arrays={"parameters": np.ones(3), "intercept": np.ones(1)})
+    assert "--only selects another part: intercept" in said
+
+
+@pytest.mark.parametrize("file", ["m.h5", "m.npz"])
+def test_bfloat16_is_widened_for_a_format_that_lacks_it(file):
+    torch = pytest.importorskip("torch")
+    export(file, {}, arrays={"model": {"w": torch.tensor([[-0.5, 3.0]]).bfloat16(), "b": torch.tensor(2.0).bfloat16()}})
+    with h5py.File(file) if file == "m.h5" else np.load(file) as arrays:
+        assert arrays["model/w"].dtype == np.float32
+        assert (arrays["model/w"][()].tolist(), arrays["model/b"][()]) == ([[-0.5, 3.0]], 2.0)
