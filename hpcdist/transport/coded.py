@@ -57,6 +57,11 @@ class CodedTransport:
         """Allocate an array of zeros in the kind of memory that holds the buffer."""
         return np.zeros(count, dtype)
 
+    def drop_overflow(self, residual: NDArray) -> None:
+        """Set infinities and NaN to zero. This run's result shows them, and they would spoil every later one."""
+        if not (is_finite := np.isfinite(residual)).all():
+            residual[~is_finite] = 0
+
     def sending(self, message: NDArray, peer: int, tag: int, encode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent send of `message`, which `encode` fills at each start."""
         return _Coded(self.transport.send(message, peer, tag), before=encode)
@@ -140,6 +145,7 @@ class CodedView:
                 np.copyto(kept, memory)
             encode()
             np.subtract(kept, memory, out=kept)  # residual = input - decoded message
+            coded.drop_overflow(kept)
 
         def forward() -> None:
             for piece, encoded in zip(pieces, received, strict=True):

@@ -52,6 +52,10 @@ class DeviceCodedTransport(CodedTransport):
         self._accelerator.current().record().wait()
         return array
 
+    def drop_overflow(self, residual: DeviceArray) -> None:
+        """Enqueue one kernel for it, because a test would wait for the device."""
+        np.nan_to_num(residual, copy=False, posinf=0, neginf=0)
+
     def sending(self, message: DeviceArray, peer: int, tag: int, encode: Callable[[], None]) -> PersistentRequest:
         """Create a persistent send that starts once the device has run `encode`."""
         transfer_buffer = self._transfer_buffer(message, peer)

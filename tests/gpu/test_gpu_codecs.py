@@ -103,3 +103,15 @@ def test_one_bit_sgd_has_the_hosts_result(comm, algorithm):
 
     for found, expected in zip(train(gpus.put), train(np.array), strict=True):
         np.testing.assert_array_equal(found.get(), expected)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_an_overflow_spoils_only_its_own_run(comm):
+    values = gpus.put(np.ones(512, np.float32))
+    are_finite = []
+    with hpcdist.plan(comm, values, codec="blockwise8") as plan:
+        for run in range(3):
+            values.fill(np.inf if (run, comm.rank) == (0, 1) else 1)
+            plan()
+            are_finite.append(np.isfinite(values.get()).all())
+    assert are_finite == [False, True, True]

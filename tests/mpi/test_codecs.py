@@ -106,3 +106,17 @@ def test_compression_command_reports_whether_codecs_are_faster_on_a_link(comm, m
         if comm.rank == 0:
             assert said.count(verdict) == count, said
             assert said.count("faster") + said.count("slower") == len(METHODS)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("codec", ["blockwise8", "topk:0.5", "onebit", "levels", "multihop"])
+def test_an_overflow_spoils_only_its_own_run(comm, codec):
+    values = np.empty(512, np.float32)
+    are_finite = []
+    with hpcdist.plan(comm, values, codec=codec) as plan, np.errstate(invalid="ignore"):
+        for run in range(4):
+            values[:] = 1
+            values[3] = np.inf if (run, comm.rank) == (1, 1) else 1
+            plan()
+            are_finite.append(np.isfinite(values).all())
+    assert are_finite == [True, False, True, True]
