@@ -303,11 +303,12 @@ def exclude_from_ddp(model: nn.Module) -> nn.Module:
 
 
 def clip_grad_norm_(
-    parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2.0, *, comm: MPI.Intracomm | None = None
+    parameters: Tensor | Iterable[Tensor], max_norm: float, norm_type: float = 2.0, *, comm: MPI.Intracomm | None = None
 ) -> Tensor:
     """Clip gradients by the norm of the whole model, and return that norm, as PyTorch's function does. Collective."""
     comm = comm or MPI.COMM_WORLD
     norm_type = float(norm_type)
+    parameters = [parameters] if isinstance(parameters, Tensor) else parameters
     gradients = {parameter: parameter.grad for parameter in parameters if parameter.grad is not None}
     norms = [
         torch.linalg.vector_norm(gradient.float(), norm_type)

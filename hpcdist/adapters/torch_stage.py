@@ -99,13 +99,17 @@ class TorchStage:
         tied: Mapping[str, torch.nn.Parameter] | None = None,
         output: Callable[[Any], Any] | None = None,
     ) -> None:
-        from hpcdist.parallel.pipeline.stage import TiedWeight
+        from hpcdist.parallel.pipeline.stage import TiedWeight, sample_of
 
         _refuse_idle_hooks(module)
         self.module, self._output, self._has_declared_ties = module, output or _passed_on, tied is not None
         self.tied = {
             name: TiedWeight(
-                tuple(each.shape), each.data_ptr(), partial(_take_gradient, each), partial(_add_array, each)
+                tuple(each.shape),
+                each.data_ptr(),
+                partial(_take_gradient, each),
+                partial(_add_array, each),
+                partial(sample_of, each),
             )
             for name, each in (tied or {}).items()
         }

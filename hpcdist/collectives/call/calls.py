@@ -126,7 +126,9 @@ def plan(
     from hpcdist.collectives.plan.planning import PlanOptions, make_plan  # blocking calls start faster without it
 
     arguments = Arguments(collective, buffer, out, operator_name(op), algorithm, root, counts, out_counts)
-    return make_plan(transport_of(comm), arguments, PlanOptions(segment_nbytes, topology, selection, path, codec))
+    made = make_plan(transport_of(comm), arguments, PlanOptions(segment_nbytes, topology, selection, path, codec))
+    made._follow_tensors(buffer, out)
+    return made
 
 
 def plan_bucket(comm: MPI.Comm, buffer: Any, collective: str, algorithm: Any = AUTO, **options: Any) -> Plan:

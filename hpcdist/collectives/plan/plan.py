@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from mpi4py import MPI
 from numpy.typing import NDArray
@@ -123,6 +123,7 @@ class Plan:
                 spans.record_input = partial(record_input, self.accelerator)
             self.bound.record_with(spans)
         self._shortcut = self.bound.shortcut()
+        self._tensors: list[tuple[Any, int]] = []  # with their addresses
         self._background = BackgroundRun(
             self.bound, self.topology, self.accelerator, len(self.schedule.steps), self.payload
         )
@@ -132,6 +133,12 @@ class Plan:
         self._closed = False
         complete_runs_at_exit()
         open_plans(collective.transport).add(self)
+
+    def _follow_tensors(self, *arguments: Any) -> None:
+        """Refuse a run if one of PyTorch's tensors among the plan's `arguments` has got other memory."""
+        self._tensors = [(each, each.data_ptr()) for each in arguments if hasattr(each, "data_ptr")]
+        if self._tensors:
+            self._shortcut = partial(_run_if_unmoved, self._tensors, self._shortcut)
 
     def __call__(self) -> None:
         """Run the collective and block until the result is ready. All ranks must run the plan.
@@ -164,6 +171,8 @@ class Plan:
             RuntimeError: If the plan is running or closed, or if `progress` is "thread" and MPI was initialized
                 without MPI_THREAD_MULTIPLE.
         """
+        if self._tensors:
+            _require_unmoved(self._tensors)
         self._background.start(progress)
 
     def test(self) -> bool:
@@ -242,6 +251,20 @@ class Plan:
             transport.return_tag(self.collective.tag)
         if self.accelerator:
             trim(self.accelerator, is_requested=False)
+
+
+def _require_unmoved(tensors: Sequence[tuple[Any, int]]) -> None:
+    for tensor, address in tensors:
+        if tensor.data_ptr() != address:
+            raise RuntimeError(
+                "the plan's tensor has got other memory, as after `w.data = new` or `model.to(...)`; change it in "
+                "place, as with `w.data.copy_(new)`, or create another plan"
+            )
+
+
+def _run_if_unmoved(tensors: Sequence[tuple[Any, int]], run: Callable[[], object]) -> None:
+    _require_unmoved(tensors)
+    run()
 
 
 _OPEN_PLANS: dict[int, weakref.WeakSet[Plan]] = {}  # by the handle of the transport's communicator

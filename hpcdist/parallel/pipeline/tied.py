@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import reduce
+from itertools import pairwise
 from operator import iadd
 from typing import Any, NamedTuple
 
+import numpy as np
 from mpi4py import MPI
 from numpy.typing import NDArray
 
 from hpcdist.collectives.call import calls
 from hpcdist.errors import ArgumentError
+from hpcdist.mpi.collective_errors import waiting_for_all
 from hpcdist.mpi.failures import revoke_with_parent
 from hpcdist.parallel.pipeline.order import Order
 from hpcdist.parallel.pipeline.stage import Stage, TiedWeight
+
+ROUNDING = 1e-2  # a stage may have its copy in half precision
 
 
 class _Use(NamedTuple):
@@ -60,6 +65,8 @@ class TiedGradients:
         everywhere = comm.allgather((uses, suspects))
         _refuse_undeclared([each for _, each in everywhere], order.depth)
         self._ties: list[_Tie] = []
+        self._comm = comm
+        self._uncompared = mine if any(each for each, _ in everywhere) else None
         for name in sorted({name for each, _ in everywhere for name in each}):
             all_uses = [use for each, _ in everywhere for use in each.get(name, ())]
             if len({use.shape for use in all_uses}) > 1:
@@ -78,6 +85,9 @@ class TiedGradients:
 
     def around(self, passes: Callable[[], dict[int, float]]) -> dict[int, float]:
         """Call `passes`, sum what it adds to the tied gradients over their stages, and return its result."""
+        if self._uncompared is not None:
+            self._require_equal(self._uncompared)
+            self._uncompared = None
         earlier = [(weight, weight.take()) for tie in self._ties for weight in tie.weights]  # these are summed already
         result = passes()
         for tie in self._ties:
@@ -88,6 +98,18 @@ class TiedGradients:
         for weight, gradient in earlier:
             weight.add(gradient)
         return result
+
+    def _require_equal(self, mine: Mapping[str, Mapping[int, TiedWeight]]) -> None:
+        """Refuse copies that differ before the first update, because equal gradients would keep them apart."""
+        own = [(name, stage, weight.sample()) for name, weights in mine.items() for stage, weight in weights.items()]
+        with waiting_for_all(self._comm, "compare their tied weights"):
+            samples = sorted(sample for each in self._comm.allgather(own) for sample in each if sample[2])
+        for (name, first, expected), (other, stage, found) in pairwise(samples):
+            if name == other and not np.allclose(found, expected, ROUNDING, equal_nan=True):
+                raise ArgumentError(
+                    f"the tied weight {name} differs between stages {first} and {stage}, so it would be trained as "
+                    "two; create the model with the same seed on all ranks, or broadcast that weight"
+                )
 
     def close(self) -> None:
         """Free the communicators."""

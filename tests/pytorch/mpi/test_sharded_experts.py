@@ -188,6 +188,13 @@ def test_clipping_returns_pytorchs_norm(norm_type):
     assert_own_are_close(*([each.grad for each in net.parameters()] for net in (model, whole)))
 
 
+def test_clipping_takes_a_single_tensor():
+    weight = nn.Parameter(torch.zeros(4))
+    weight.grad = torch.full((4,), 20.0)
+    assert clip_grad_norm_(weight, 1).item() == 40
+    assert weight.grad.tolist() == [0.5] * 4
+
+
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("way", ["rank 0", "each rank", "gathered"])
 @pytest.mark.parametrize("copied", [copy.deepcopy, torch.clone, lambda entry: entry.detach().cpu().clone()])

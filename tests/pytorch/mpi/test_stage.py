@@ -116,6 +116,22 @@ def test_tied_weights_get_the_sum_of_their_gradients_over_several_calls(schedule
 
 
 @pytest.mark.mpi(min_size=2)
+def test_tied_weights_that_begin_unequal_are_refused():
+    def build():
+        built.append(modules_of(SIZE, tied=True))
+        built[-1][0].weight.data += MPI.COMM_WORLD.rank
+        return built[-1]
+
+    def options(module):
+        table = built[0][0].weight
+        return {"tied": {"table": table} if any(each is table for each in module.parameters()) else {}}
+
+    built = []
+    with pytest.raises(ArgumentError, match=f"the tied weight table differs between stages 0 and {SIZE - 1}"):
+        check(make("1f1b", SIZE, len(CODES)), build, options=options)
+
+
+@pytest.mark.mpi(min_size=2)
 def test_a_tie_that_is_not_declared_is_refused():
     with pytest.raises(ArgumentError, match=f"weight of stage 0 and 0.weight of stage {SIZE - 1} seem to be one tied"):
         check(make("1f1b", SIZE, len(CODES)), lambda: modules_of(SIZE, tied=True))

@@ -48,3 +48,15 @@ def test_tensors_without_plain_memory_are_refused():
 def test_a_summed_loss_is_reduced():
     losses = torch.full((2,), float(comm.rank), requires_grad=True)
     assert hpcdist.allreduce(comm, losses.sum()).item() == 2 * ranks
+
+
+def test_a_plan_refuses_a_tensor_that_has_got_other_memory():
+    weight = torch.nn.Parameter(torch.ones(4))
+    with hpcdist.plan(comm, weight) as plan:
+        weight.data.mul_(2)
+        plan()
+        assert weight.tolist() == [2 * comm.size] * 4
+        weight.data = weight.data + 1
+        for run in (plan, plan.start):
+            with pytest.raises(RuntimeError, match="has got other memory"):
+                run()

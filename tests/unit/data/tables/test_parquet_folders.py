@@ -117,3 +117,13 @@ def test_a_closed_partition_is_refused():
             files_read()
     finally:
         Path("t/year=2").chmod(0o700)
+
+
+def test_a_partition_key_is_not_guessed_to_be_the_label():
+    table = pa.table({"area": [row / 4 for row in range(20)], "price": [row / 3 for row in range(20)]})
+    for year in (2020, 2021):
+        Path(f"t/year={year}").mkdir(parents=True)
+        pa.parquet.write_table(table, f"t/year={year}/0.parquet")
+    with pytest.raises(DataError, match="names the folders; give --label price or --label year"):
+        importing.read(Path("t"))
+    assert importing.read(Path("t"), options=TableOptions(label="price")).encoding.label.name == "price"
