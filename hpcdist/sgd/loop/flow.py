@@ -32,6 +32,7 @@ from hpcdist.sgd.loop.syntax import (
     nodes_of,
     statements_of,
 )
+from hpcdist.util.user_code import nested_code
 
 ACTIONS = {"step", "backward", "exit", "_exit", "quit", "finish"}
 WRITERS = re.compile(r"save(z.*|_(?!im|fig).*)?|dumps?|export|to(file|bytes)|write_bytes|create_dataset|log_model")
@@ -424,7 +425,8 @@ class Flow:
         arguments |= {each.arg: each.value for each in node.keywords if each.arg}
         cells = {*code.co_freevars} if named_place(node.func) and self._value(node.func, scope) else set()
         cells = {name for name in cells if is_assigned(code, name)}  # the state of a closure that is itself lost
-        own = {*code.co_varnames, *code.co_cellvars, *cells}
+        generators = (each for each in nested_code(code) if each.co_name.endswith(("genexpr>", "comp>")))
+        own = {*code.co_varnames, *code.co_cellvars, *cells}.union(*(each.co_varnames for each in generators))
         is_shared = function.__globals__.get("__name__") == scope.objects.get("__name__")
         shared = {place for place in scope.lost if is_shared and place[0] not in own}
         objects = {**function.__globals__, **{name: scope.objects.get(name) for name in code.co_freevars}}

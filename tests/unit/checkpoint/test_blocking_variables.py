@@ -149,6 +149,11 @@ def test_a_best_score_that_is_reported_below_the_loop_blocks(tmp_path, each, aft
     assert blocking(tmp_path, each, after=after, above="slowest = 0") == expected
 
 
+def test_the_variable_of_a_generator_within_a_function_is_not_the_loops(tmp_path):
+    above = "total = lambda pairs: sum(first for first, _ in pairs)"
+    assert not blocking(tmp_path, "w -= total([(1, 2)])\nfor first, _ in [(1, 2)]: pass", above=above)
+
+
 def test_a_lambda_in_a_branch_has_the_values_of_that_branch(tmp_path):
     each = "if score > 0.6:\n    best = score\n    rate = lambda: best\nelse:\n    rate = lambda: 1\nw -= rate()"
     assert not blocking(tmp_path, each)
