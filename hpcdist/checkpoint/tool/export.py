@@ -121,12 +121,14 @@ def other_groups(checkpoint: Checkpoint, group: str | None) -> list[str]:
     return sorted(groups - {group}) if group in groups else []
 
 
-def values_beside(checkpoint: Checkpoint, group: str | None) -> dict[str, Any]:
+def values_beside(checkpoint: Checkpoint, group: str | None, own: Mapping[str, NDArray]) -> dict[str, Any]:
     """Return the plain values of a nested state, by path, that belong to the result of `default_pattern`."""
     if group is None or OUTLINE not in checkpoint.manifest.arrays:
         return {}
     with PieceReader(checkpoint) as contents:
-        nodes = top_nodes(LazyArrays(contents, [OUTLINE], advance=lambda nbytes: None)[OUTLINE])
+        arrays = LazyArrays(contents, [OUTLINE], advance=lambda nbytes: None)
+        arrays.own = own
+        nodes = top_nodes(arrays[OUTLINE])
     if LOOP in checkpoint.metadata:
         nodes.pop("values", None)
     start = "" if group == PROGRAMS_OWN else f"{group}/"
