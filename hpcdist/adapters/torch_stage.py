@@ -170,8 +170,9 @@ class TorchStage:
 
     def sample_weights(self) -> list[float]:
         """Return a few values of each trained parameter."""
-        tensors = (each.detach().flatten() for each in self.module.parameters() if each.requires_grad)
-        return [value for tensor in tensors for value in tensor[:: len(tensor) // 16 + 1].tolist()]
+        from hpcdist.parallel.pipeline.stage import sample_of
+
+        return [value for each in self.module.parameters() if each.requires_grad for value in sample_of(each.detach())]
 
 
 def _refuse_idle_hooks(module: torch.nn.Module) -> None:

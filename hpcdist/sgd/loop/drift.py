@@ -94,8 +94,8 @@ def drift_of(parts: Mapping[str, Part], may_differ: Collection[str], comparison:
     groups = (group for part in parts.values() for group in getattr(part.given, "param_groups", ()))
     trained = {memory_of(parameter) for group in groups for parameter in group["params"]}
     models |= {owners[path] for path in drifted if is_tensor(arrays[path]) and memory_of(arrays[path]) in trained}
-    models |= {owners[path] for path in drifted if _is_descending(parts[owners[path]].given)}
     examples = {owners[path]: path for path in reversed(drifted)}
+    models |= {name for name in examples if _is_descending(parts[name].given)}
     listed = ", ".join(name if name == path else f"{name} (such as {path})" for name, path in sorted(examples.items()))
     cause = WITH_EXPERTS if any(parts[name].has_experts for name in examples) else USUAL_CAUSE
     return Drift(
