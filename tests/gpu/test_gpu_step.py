@@ -1,6 +1,9 @@
 """The layout, the buckets and the host's work of a training step on CuPy arrays."""
 
 import time
+from functools import reduce
+from operator import or_
+from statistics import median
 
 import cuda_emulation
 import gpus
@@ -27,18 +30,28 @@ SHARDED_IN_SAMPLE = [pytest.param("sharded", marks=sample), *sorted(MODES.keys()
 
 
 def counts_of_own_loop(comm, monkeypatch, repeats, optimizer, dtype=np.float32, **settings):
-    """Return the counts after the reduction, and the launches of the whole step."""
+    """Return the counts after the reduction, and the launches of the whole step.
+
+    The Python calls are those of the median step, because a finalizer may run in the window or outside it.
+    """
     originals = [cupy.ones(shape, dtype) for shape in resnet50_shapes(repeats)]
     parameters = [*originals]
     window = Window()
+    steps, launches = [], []
     with hpcdist.DistributedOptimizer(comm, parameters, optimizer, 0.01, clip=1.0, **settings) as made:
         made.step(originals)
-        with monkeypatch.context() as patch, cuda_emulation.counting() as whole:
-            open_after(patch, Packer, "reduce", window)
-            assert made.step(originals)
-            window.close()
+        for _ in range(3):
+            with monkeypatch.context() as patch, cuda_emulation.counting() as whole:
+                open_after(patch, Packer, "reduce", window)
+                assert made.step(originals)
+                window.close()
+            steps.append(window.counts)
+            launches.append(whole["launches"])
     assert originals[-1].tolist() == parameters[-1].tolist() != [1] * 15
-    return window.counts, whole["launches"]
+    most = reduce(or_, steps)
+    assert most["python"] <= LIMITS["python"]
+    most["python"] = median(counts["python"] for counts in steps)
+    return most, max(launches)
 
 
 @sample
