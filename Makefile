@@ -37,7 +37,7 @@ include tests/make/environments.mk
 include tests/make/demo.mk tests/make/checks.mk tests/make/tests.mk tests/make/soak.mk tests/make/benchmarks.mk
 
 test: $(STAMP)
-	@set -e; for part in missing-extensions 'test-main early-emulation' test-main-gpu; do begun=$$(date +%s); \
+	@set -e; for part in missing-extensions 'test-main early-emulation' test-main-study test-main-gpu; do begun=$$(date +%s); \
 	    $(MAKE) --no-print-directory --jobs=2 $$part; \
 	    took="$$took$$(printf '%6d s  %s' $$(($$(date +%s) - begun)) "$$part")\n"; done; printf "\n$$took"
 	@echo "No test failed. docs/development.md lists the other suites."

@@ -30,14 +30,17 @@ compiled-code: $(STAMP)
 	$(HPCDIST) precompile
 
 # Without a path, pytest takes the list in tests/support/main_job.py.
-.PHONY: test-main early-emulation test-main-gpu test-first-gpu-commands
+.PHONY: test-main test-main-study early-emulation test-main-gpu test-first-gpu-commands
 ALONE := test_the_study_prints_what_the_readme_shows
 test-main: MARKS := -m main
 test-main: $(STAMP)
 	$(call in_parallel,$(MARKS) -k "not $(ALONE)")
-	$(BIN)/python -m pytest -q $(MARKS) -k $(ALONE) tests/jobs/test_pages.py
 	n=3; $(call on_ranks,)
 	n=6; $(call on_ranks,tests/mpi/test_explicit.py tests/mpi/test_pipelined_blocks.py)
+
+# A study adds long rounds on a busy machine, so not even an installation runs concurrently with it.
+test-main-study: $(STAMP)
+	$(BIN)/python -m pytest -q -m main -k $(ALONE) tests/jobs/test_pages.py
 
 # Install the emulation while test-main runs. If that fails, test-main-gpu repeats it and shows the error.
 early-emulation: $(STAMP)
@@ -223,6 +226,7 @@ IN_CONDA = PATH="$(abspath $(FORGE))/bin:$$PATH" OMPI_MCA_opal_cuda_support=true
 .PHONY: test-conda
 test-conda: $(FORGE)/.installed
 	$(IN_CONDA) test-main
+	$(IN_CONDA) test-main-study
 	$(IN_CONDA) test-local TESTS='-m "not soak" tests/unit/data/test_handover.py tests/jobs/test_restarts.py'
 	$(IN_CONDA) test-mpi SIZES=3 TESTS='-m "not soak" tests/mpi/test_train_loading.py'
 
