@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import linecache
 import os
+import re
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
@@ -40,6 +42,7 @@ SAME_FILE = (
 SAVED = "rank {} has saved experts"
 WROTE = "rank {} has written {}"
 COPYING = ("clone", "detach", "contiguous", "cpu", "cuda", "to", "float", "half", "bfloat16")
+DUMP = re.compile(r"(pickle|pkl|joblib|dill)\.dump\(")  # to a file, unlike the pickling for a message
 CLUSTER_FILE_SYSTEMS = ("gpfs", "beegfs")  # shared, although their mounts name no server
 # For the check at exit, as world ranks: those that must learn of this rank's save, and those that must have saved too.
 _WATCHING_RANKS: set[int] = set()
@@ -171,6 +174,8 @@ class _Tag:
     def __reduce__(self) -> tuple[Any, ...]:
         if self._is_gap and (frame := _callers("save").get("torch")):
             self.note(frame.f_locals.get("f"))
+        elif self._is_gap and _is_in_dump():
+            self.note(file=None)
         else:
             self._saves.note(is_gap=False)
         return OrderedDict, ()  # which `weights_only` accepts
@@ -216,6 +221,12 @@ def _with_attributes(tensor: Tensor, kind: type[Tensor], source: Tensor) -> Tens
     converted = tensor.as_subclass(kind)
     vars(converted).update(vars(source))
     return converted
+
+
+def _is_in_dump() -> bool:
+    """Return whether a line on the call stack has `pickle.dump`, which is written in C and has no frame of its own."""
+    stack = walk_stack(inspect.currentframe())
+    return any(DUMP.search(linecache.getline(frame.f_code.co_filename, line or 0)) for frame, line in stack)
 
 
 def _callers(function: str) -> dict[str, FrameType]:

@@ -54,7 +54,8 @@ class ShardedExperts(nn.Module):
     - `state_dict()` has only this rank's experts. `hpcdist.Run` saves all of them and resumes on any number of ranks,
       and `hpcdist checkpoint export` writes the state dict of the model with an `nn.ModuleList`. `save_pretrained` and
       `torch.distributed.checkpoint` are refused. A `torch.save` or safetensors' `save_file` on only some ranks, or of
-      several ranks to one file, fails one of the next 64 calls, or else the job at its exit.
+      several ranks to one file, fails one of the next 64 calls, or else the job at its exit. So does a `pickle.dump` on
+      only some ranks.
     - Keep an EMA as a deep copy of the module, such as `AveragedModel`. Plain tensors resume only on the same number of
       ranks.
 

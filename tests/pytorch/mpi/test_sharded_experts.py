@@ -2,6 +2,7 @@
 
 import copy
 import io
+import pickle
 from contextlib import nullcontext
 from types import FunctionType
 
@@ -196,7 +197,7 @@ def test_clipping_takes_a_single_tensor():
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("way", ["rank 0", "each rank", "gathered"])
+@pytest.mark.parametrize("way", ["rank 0", "each rank", "gathered", "pickled"])
 @pytest.mark.parametrize("copied", [copy.deepcopy, torch.clone, lambda entry: entry.detach().cpu().clone()])
 def test_a_state_dict_that_only_rank_0_saves_is_refused(way, copied):
     model, file = mixture(COMM), io.BytesIO()
@@ -204,9 +205,11 @@ def test_a_state_dict_that_only_rank_0_saves_is_refused(way, copied):
     model.load_state_dict(state)
     if way == "gathered" and (parts := COMM.gather(state)):
         state = {key: max((part[key] for part in parts), key=torch.numel) for key in state}
-    if RANK == 0 or way == "each rank":
+    if RANK == 0 and way == "pickled":
+        pickle.dump(state, file)
+    elif RANK == 0 or way == "each rank":
         torch.save(state, file)
-    if way == "rank 0":
+    if way in ("rank 0", "pickled"):
         with pytest.raises(hpcdist.ArgumentError, match=r"rank 1 has saved none\. Save with hpcdist\.Run"):
             loss_of(model, 0)
         return
