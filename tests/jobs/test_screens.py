@@ -20,6 +20,7 @@ OCCASIONAL = re.compile(
     r"|note: (the ranks share cores|.* is a straggler).*"
     r"|Matplotlib is building the font cache.*"
     r"|\[\S+\] PMIX ERROR: .*"  # mpirun may notice that a rank has left with the code of a stop
+    r"|\[warn\] Epoll MOD.*"  # and so may its event library
 )
 SLOW_MODEL = """
 import os, time
