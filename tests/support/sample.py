@@ -38,6 +38,23 @@ SAMPLED_FILES = (
     *paths("unit/sweep/test_", "sweep_figure sweep_merge"),
     *paths("mpi/test_", "sweep_memory sweep_runs train_loading train_reports validation"),
     *paths("pytorch/mpi/test_", "failed_runs module_traits parameters_and_targets real_size_traits sample_forms"),
+    # The runs of earlier releases. `make test` opens their other files.
+    *paths("compat/test_release_0_", "4 5 6 7 8 9 10 11"),
+    *paths("compat/test_", "recorded_results released_programs stored_codecs stored_data"),
+    *paths("pytorch/jobs/test_", "released_torch"),
+    # The checks of users' functions and loops.
+    *paths("unit/functions/test_", "compiled_functions recovered_schedules verify_functions"),
+    *paths("unit/train/test_", "data_copies resume_rules test_samples"),
+    *paths("mpi/test_", "failing_functions function_checks method_reports simulated_calls unused_parameters"),
+    *paths("mpi/test_run_", "drift losses other_launch variables verify"),
+    *paths("pytorch/mpi/test_run_", "choices other_script with_habits with_torch"),
+    *paths("pytorch/mpi/test_", "loop_shapes tied_and_drifting"),
+    *paths("pytorch/jobs/test_", "last_save_of_experts verified_tensors"),
+    # Generated cases, and jobs of which `make test` runs a shorter form.
+    *paths("mpi/test_", "default_saves published_methods state_laws tied_arrays training_study weight_laws"),
+    *paths("unit/", "timeline/test_planted_timelines"),
+    *paths("jobs/test_", "endings failing_function screens stopping usual_commands"),
+    *paths("jobs/crash/test_", "kill stored_layouts"),
     # Slow tests of launchers, unusual machines and rare failures.
     *paths("unit/", "kernels/test_cuda_sources algorithms/test_multilevel test_full_nodes test_pure_imports"),
     *paths("unit/", "collectives/test_table_levels"),
